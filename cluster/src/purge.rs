@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     scope::{CanonicalTarget, Canonicalizer, Mark, Step},
-    table::{ALL_SITES, Content, Hit, LogRange, Object, PurgeTable, Verdict},
+    table::{ALL_SITES, Content, Hit, LogRange, Object, PurgeEffect, PurgeTable},
 };
 
 /// Maximum number of scopes in one purge.

@@ -45,7 +45,7 @@ use runtime::{
 };
 use serve::{Connection, body::RequestBody, floods::Floods, visitor::TrustedProxies};
 use sites::{forward, plan::Action, public_endpoints::SchemeDecision};
-use state::{Services, metrics::Outcome};
+use state::{Services, metrics::RequestOutcome};
 use tokio::sync::watch;
 use upstream::http_client::grpc;
 
@@ -430,7 +430,7 @@ impl Proxy {
         headers.insert(header::ALLOW, forward::ALLOW);
         // RFC 9110 §9.3.7: a response to OPTIONS without content states its length as zero.
         headers.insert(header::CONTENT_LENGTH, 0.into());
-        let trace = Trace::of(request, Outcome::Pass, Source::Memory, status);
+        let trace = Trace::of(request, RequestOutcome::Pass, Source::Memory, status);
         Some(Ok(build_response(status, headers, Payload::empty(trace))))
     }
 }

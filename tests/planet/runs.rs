@@ -1,7 +1,7 @@
 //! Whole clusters in virtual time: the same as `cargo planet` runs, but small.
 
 use harness::planet::{
-    outcome::Outcome,
+    outcome::PlanetResult,
     plan::{Plan, Strategy},
     run,
 };
@@ -14,7 +14,7 @@ fn small(strategy: Strategy, nodes: usize) -> Plan {
     }
 }
 
-fn outcome(strategy: Strategy, nodes: usize) -> Outcome {
+fn outcome(strategy: Strategy, nodes: usize) -> PlanetResult {
     run(small(strategy, nodes)).unwrap()
 }
 

@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, mem};
 
 use cluster::{
     purge::{
-        CanonicalTarget, Canonicalizer, Content, LogRange, Object, Position, Purge, PurgeTable,
-        Record, Scope, Step, Verdict,
+        CanonicalTarget, Canonicalizer, Content, LogRange, Object, Position, Purge, PurgeEffect,
+        PurgeTable, Record, Scope, Step,
     },
     wire::PurgePage,
 };
@@ -260,11 +260,11 @@ fn covers(scope: &Scope, host: &str, target: &str, tag: &str) -> bool {
 }
 
 /// Orders verdicts by severity.
-fn rank(verdict: Verdict) -> u8 {
+fn rank(verdict: PurgeEffect) -> u8 {
     match verdict {
-        Verdict::Valid => 0,
-        Verdict::Stale => 1,
-        Verdict::Purged => 2,
+        PurgeEffect::Valid => 0,
+        PurgeEffect::Stale => 1,
+        PurgeEffect::Purged => 2,
     }
 }
 

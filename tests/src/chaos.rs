@@ -20,4 +20,4 @@ pub mod verifier;
 mod visitors;
 pub mod world;
 
-pub use run::{Options, Outcome, SLOW_SHARE_MAX, run};
+pub use run::{ChaosResult, Options, SLOW_SHARE_MAX, run};

@@ -16,7 +16,7 @@ use cluster::{
 use steering::{
     dns::{
         records::Records,
-        response::{Authority, Outcome, Transport, respond},
+        response::{Authority, DnsOutcome, Transport, respond},
         zone_file,
     },
     table::{Inputs, Table},
@@ -66,7 +66,7 @@ pub fn dns(data: &[u8]) {
         Transport::Udp,
         &mut Vec::new(),
     );
-    assert_eq!(again, Outcome::Dropped);
+    assert_eq!(again, DnsOutcome::Dropped);
 }
 
 /// Fuzzes the parser of zone files: each record that it accepts belongs to the zone.

@@ -42,7 +42,7 @@ pub struct OriginResponse {
 
 /// The result of auditing the node that fetched an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AuditVerdict {
     /// The origin's response matches.
     Same,
     /// The origin now has another version, so the audit proves nothing.
@@ -168,19 +168,21 @@ fn version(claimed: &OriginResponse, origin: &OriginResponse, fetched_ms: u64) -
 
 /// Compares the response that a node claims to have fetched at `fetched_ms` (Unix milliseconds) with the origin's
 /// current response.
-pub fn compare(claimed: &OriginResponse, fetched_ms: u64, origin: &OriginResponse) -> Verdict {
+pub fn compare(claimed: &OriginResponse, fetched_ms: u64, origin: &OriginResponse) -> AuditVerdict {
     if claimed.matches(origin) {
-        return Verdict::Same;
+        return AuditVerdict::Same;
     }
     match version(claimed, origin, fetched_ms) {
-        Version::Other => Verdict::Changed,
+        Version::Other => AuditVerdict::Changed,
         // A validator covers only the body. An operator may have corrected the content type since.
-        Version::Same if claimed.has_same_bytes(origin) => Verdict::Suspicious,
+        Version::Same if claimed.has_same_bytes(origin) => AuditVerdict::Suspicious,
         // Some servers use the same ETag for compressed and uncompressed responses.
-        Version::Same if claimed.content_encoding == origin.content_encoding => Verdict::Forged,
-        Version::Same => Verdict::Suspicious,
-        Version::Unknown if origin.was_modified_before(fetched_ms) => Verdict::Suspicious,
-        Version::Unknown => Verdict::Inconclusive,
+        Version::Same if claimed.content_encoding == origin.content_encoding => {
+            AuditVerdict::Forged
+        }
+        Version::Same => AuditVerdict::Suspicious,
+        Version::Unknown if origin.was_modified_before(fetched_ms) => AuditVerdict::Suspicious,
+        Version::Unknown => AuditVerdict::Inconclusive,
     }
 }
 
@@ -191,10 +193,12 @@ pub fn judge(
     fetched_ms: u64,
     first: &OriginResponse,
     second: Option<&OriginResponse>,
-) -> Verdict {
+) -> AuditVerdict {
     let verdict = compare(claimed, fetched_ms, first);
     match verdict {
-        Verdict::Forged | Verdict::Suspicious if second != Some(first) => Verdict::Inconclusive,
+        AuditVerdict::Forged | AuditVerdict::Suspicious if second != Some(first) => {
+            AuditVerdict::Inconclusive
+        }
         _ => verdict,
     }
 }
@@ -228,33 +232,45 @@ mod tests {
         let nix = "Thu, 01 Jan 1970 00:00:01 GMT";
         let npm = "Sat, 26 Oct 1985 08:15:00 GMT";
         for ((claimed_tag, claimed_date), (tag, date), expected) in [
-            (("\"a\"", ""), ("\"a\"", ""), Verdict::Forged),
-            (("\"a\"", EARLY), ("\"a\"", LATE), Verdict::Forged),
-            (("\"a\"", ""), ("\"b\"", ""), Verdict::Changed),
-            (("\"a\"", EARLY), ("\"b\"", EARLY), Verdict::Changed),
-            (("W/\"a\"", ""), ("W/\"b\"", ""), Verdict::Changed),
-            (("W/\"a\"", ""), ("W/\"a\"", ""), Verdict::Inconclusive),
-            (("W/\"a\"", EARLY), ("W/\"a\"", EARLY), Verdict::Suspicious),
-            (("\"a\"", ""), ("W/\"a\"", ""), Verdict::Inconclusive),
+            (("\"a\"", ""), ("\"a\"", ""), AuditVerdict::Forged),
+            (("\"a\"", EARLY), ("\"a\"", LATE), AuditVerdict::Forged),
+            (("\"a\"", ""), ("\"b\"", ""), AuditVerdict::Changed),
+            (("\"a\"", EARLY), ("\"b\"", EARLY), AuditVerdict::Changed),
+            (("W/\"a\"", ""), ("W/\"b\"", ""), AuditVerdict::Changed),
+            (("W/\"a\"", ""), ("W/\"a\"", ""), AuditVerdict::Inconclusive),
+            (
+                ("W/\"a\"", EARLY),
+                ("W/\"a\"", EARLY),
+                AuditVerdict::Suspicious,
+            ),
+            (("\"a\"", ""), ("W/\"a\"", ""), AuditVerdict::Inconclusive),
             // Without an ETag, the date decides.
-            (("", EARLY), ("", EARLY), Verdict::Forged),
-            (("", EARLY), ("", LATE), Verdict::Changed),
-            (("", LATE), ("", EARLY), Verdict::Changed),
-            (("", ""), ("", ""), Verdict::Inconclusive),
+            (("", EARLY), ("", EARLY), AuditVerdict::Forged),
+            (("", EARLY), ("", LATE), AuditVerdict::Changed),
+            (("", LATE), ("", EARLY), AuditVerdict::Changed),
+            (("", ""), ("", ""), AuditVerdict::Inconclusive),
             // The node has omitted the origin's validators.
-            (("", ""), ("\"a\"", EARLY), Verdict::Suspicious),
-            (("", ""), ("\"a\"", ""), Verdict::Inconclusive),
+            (("", ""), ("\"a\"", EARLY), AuditVerdict::Suspicious),
+            (("", ""), ("\"a\"", ""), AuditVerdict::Inconclusive),
             // Reproducible builds give all files the same placeholder date, whatever their content.
-            (("\"1-9\"", nix), ("\"1-9\"", nix), Verdict::Inconclusive),
-            (("", nix), ("", nix), Verdict::Inconclusive),
-            (("\"1-9\"", npm), ("\"1-9\"", npm), Verdict::Inconclusive),
+            (
+                ("\"1-9\"", nix),
+                ("\"1-9\"", nix),
+                AuditVerdict::Inconclusive,
+            ),
+            (("", nix), ("", nix), AuditVerdict::Inconclusive),
+            (
+                ("\"1-9\"", npm),
+                ("\"1-9\"", npm),
+                AuditVerdict::Inconclusive,
+            ),
         ] {
             let claimed = response("one", claimed_tag, claimed_date);
             let origin = response("two", tag, date);
             let found = compare(&claimed, FETCHED_MS, &origin);
             assert_eq!(found, expected, "{claimed:?} {origin:?}");
             let same = response("one", tag, date);
-            assert_eq!(compare(&claimed, FETCHED_MS, &same), Verdict::Same);
+            assert_eq!(compare(&claimed, FETCHED_MS, &same), AuditVerdict::Same);
         }
     }
 
@@ -263,9 +279,9 @@ mod tests {
         let claimed = response("one", "", LATE);
         let origin = response("two", "", LATE);
         // `LATE` is ten minutes before the fetch.
-        assert_eq!(compare(&claimed, FETCHED_MS, &origin), Verdict::Forged);
+        assert_eq!(compare(&claimed, FETCHED_MS, &origin), AuditVerdict::Forged);
         let soon = FETCHED_MS - 600_000 + CLOCK_SKEW_MS;
-        assert_eq!(compare(&claimed, soon, &origin), Verdict::Inconclusive);
+        assert_eq!(compare(&claimed, soon, &origin), AuditVerdict::Inconclusive);
     }
 
     #[test]
@@ -278,19 +294,22 @@ mod tests {
             (verdict, claimed.difference(&origin))
         };
         let found = with(|origin| origin.status = 404);
-        assert_eq!(found, (Verdict::Forged, "status 200 instead of 404".into()));
+        assert_eq!(
+            found,
+            (AuditVerdict::Forged, "status 200 instead of 404".into())
+        );
         let found = with(|origin| origin.content_type = Some("text/plain".into()));
         let expected = "text/html instead of text/plain";
-        assert_eq!(found, (Verdict::Suspicious, expected.into()));
+        assert_eq!(found, (AuditVerdict::Suspicious, expected.into()));
         let found = with(|origin| origin.hash = [0; 32]);
-        assert_eq!(found, (Verdict::Forged, "other bytes".into()));
+        assert_eq!(found, (AuditVerdict::Forged, "other bytes".into()));
         let found = with(|origin| origin.content_type = Some("Text/HTML; charset=utf-8".into()));
-        assert_eq!(found.0, Verdict::Same);
+        assert_eq!(found.0, AuditVerdict::Same);
         let found = with(|origin| {
             origin.hash = [0; 32];
             origin.content_encoding = Some("gzip".into());
         });
-        assert_eq!(found.0, Verdict::Suspicious);
+        assert_eq!(found.0, AuditVerdict::Suspicious);
     }
 
     #[test]
@@ -298,10 +317,10 @@ mod tests {
         let claimed = response("one", "\"a\"", "");
         let [two, three] = ["two", "three"].map(|body| response(body, "\"a\"", ""));
         for (first, second, expected) in [
-            (&two, Some(&two), Verdict::Forged),
-            (&two, Some(&three), Verdict::Inconclusive),
-            (&two, None, Verdict::Inconclusive),
-            (&claimed, None, Verdict::Same),
+            (&two, Some(&two), AuditVerdict::Forged),
+            (&two, Some(&three), AuditVerdict::Inconclusive),
+            (&two, None, AuditVerdict::Inconclusive),
+            (&claimed, None, AuditVerdict::Same),
         ] {
             assert_eq!(judge(&claimed, FETCHED_MS, first, second), expected);
         }

@@ -66,7 +66,7 @@ impl Marks {
 
 /// The effect of purges on an object. Variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum PurgeEffect {
     /// The object is newer than every purge that matches it.
     Valid,
     /// A soft purge has made the object stale.
@@ -283,9 +283,9 @@ impl PurgeTable {
     }
 
     /// Returns whether an object is valid, stale or purged.
-    pub fn judge(&self, object: &Object<'_>) -> Verdict {
+    pub fn judge(&self, object: &Object<'_>) -> PurgeEffect {
         if self.is_untouched(object.site, object.as_of) {
-            return Verdict::Valid;
+            return PurgeEffect::Valid;
         }
         let site = self.sites.get(object.site);
         let mut marks = self.floor;
@@ -297,11 +297,11 @@ impl PurgeTable {
             });
         }
         if marks.hard > object.as_of {
-            Verdict::Purged
+            PurgeEffect::Purged
         } else if marks.soft > object.as_of {
-            Verdict::Stale
+            PurgeEffect::Stale
         } else {
-            Verdict::Valid
+            PurgeEffect::Valid
         }
     }
 

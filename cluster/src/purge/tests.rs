@@ -133,9 +133,9 @@ fn a_scope_matches_only_its_objects() {
         for soft in [false, true] {
             let table = table(&[record(7, "site", std::slice::from_ref(&scope), soft)]);
             let hit = if soft {
-                Verdict::Stale
+                PurgeEffect::Stale
             } else {
-                Verdict::Purged
+                PurgeEffect::Purged
             };
             for (host, target) in hits {
                 let old = object("site", host, target, &[]);
@@ -148,7 +148,7 @@ fn a_scope_matches_only_its_objects() {
                 };
                 assert_eq!(
                     table.judge(&new),
-                    Verdict::Valid,
+                    PurgeEffect::Valid,
                     "{scope:?} {host}{target}"
                 );
                 assert!(table.hits(&new).is_empty());
@@ -156,13 +156,13 @@ fn a_scope_matches_only_its_objects() {
                     site: "other",
                     ..old
                 };
-                assert_eq!(table.judge(&other), Verdict::Valid);
+                assert_eq!(table.judge(&other), PurgeEffect::Valid);
             }
             for (host, target) in misses {
                 let other = object("site", host, target, &[]);
                 assert_eq!(
                     table.judge(&other),
-                    Verdict::Valid,
+                    PurgeEffect::Valid,
                     "{scope:?} {host}{target}"
                 );
             }
@@ -174,8 +174,8 @@ fn a_scope_matches_only_its_objects() {
 fn a_tag_matches_only_tagged_objects() {
     let table = table(&[record(1, "site", &[tag("News")], false)]);
     let judged = |tags: &[&[u8]]| table.judge(&object("site", "a.test", "/News", tags));
-    assert_eq!(judged(&[b"x", b"News"]), Verdict::Purged);
-    assert_eq!(judged(&[b"news", b"New", b"News2"]), Verdict::Valid);
+    assert_eq!(judged(&[b"x", b"News"]), PurgeEffect::Purged);
+    assert_eq!(judged(&[b"news", b"New", b"News2"]), PurgeEffect::Valid);
     let hits = table.hits(&object("site", "a.test", "/", &[b"News"]));
     assert_eq!(hits[0].scope, "tag News");
 }
@@ -185,19 +185,22 @@ fn query_rules_and_unknown_sites_widen_a_purge() {
     let judged = |site: &str, scope: Scope, target: &str| {
         table(&[record(1, site, &[scope], false)]).judge(&object(site, "a.test", target, &[]))
     };
-    assert_eq!(judged("ruled", url("/a?utm=1"), "/a"), Verdict::Purged);
+    assert_eq!(judged("ruled", url("/a?utm=1"), "/a"), PurgeEffect::Purged);
     assert_eq!(
         judged("ruled", url("/a?utm=1"), "/a?utm=1"),
-        Verdict::Purged
+        PurgeEffect::Purged
     );
-    assert_eq!(judged("ruled", url("/a?utm=1"), "/a?b"), Verdict::Valid);
-    assert_eq!(judged("ruled", prefix("/a?utm"), "/a"), Verdict::Purged);
-    assert_eq!(judged("ruled", prefix("/a?utm"), "/a?b"), Verdict::Purged);
-    assert_eq!(judged("ruled", prefix("/a?utm"), "/ab"), Verdict::Valid);
-    assert_eq!(judged("unknown", url("/a?x"), "/a"), Verdict::Purged);
-    assert_eq!(judged("unknown", url("/a?x"), "/a?y"), Verdict::Purged);
-    assert_eq!(judged("unknown", url("/a?x"), "/ab"), Verdict::Valid);
-    assert_eq!(judged("unknown", url("/a"), "/a?y"), Verdict::Valid);
+    assert_eq!(judged("ruled", url("/a?utm=1"), "/a?b"), PurgeEffect::Valid);
+    assert_eq!(judged("ruled", prefix("/a?utm"), "/a"), PurgeEffect::Purged);
+    assert_eq!(
+        judged("ruled", prefix("/a?utm"), "/a?b"),
+        PurgeEffect::Purged
+    );
+    assert_eq!(judged("ruled", prefix("/a?utm"), "/ab"), PurgeEffect::Valid);
+    assert_eq!(judged("unknown", url("/a?x"), "/a"), PurgeEffect::Purged);
+    assert_eq!(judged("unknown", url("/a?x"), "/a?y"), PurgeEffect::Purged);
+    assert_eq!(judged("unknown", url("/a?x"), "/ab"), PurgeEffect::Valid);
+    assert_eq!(judged("unknown", url("/a"), "/a?y"), PurgeEffect::Valid);
 }
 
 /// Browsers send these characters literally, while most programs encode some or all of them.
@@ -224,10 +227,14 @@ fn punctuation_matches_in_any_encoding() {
                 let table = table(&[record(1, "site", std::slice::from_ref(&scope), false)]);
                 for stored in spellings {
                     let object = object("site", "a.test", stored, &[]);
-                    assert_eq!(table.judge(&object), Verdict::Purged, "{scope:?} {stored}");
+                    assert_eq!(
+                        table.judge(&object),
+                        PurgeEffect::Purged,
+                        "{scope:?} {stored}"
+                    );
                 }
                 let other = object("site", "a.test", "/a%2Fb%28c%29", &[]);
-                assert_eq!(table.judge(&other), Verdict::Valid, "{scope:?}");
+                assert_eq!(table.judge(&other), PurgeEffect::Valid, "{scope:?}");
             }
         }
     }
@@ -263,9 +270,9 @@ fn a_hard_purge_overrides_a_soft_one() {
         as_of: at(seq),
         ..object("site", "a.test", "/", &[b"a"])
     };
-    assert_eq!(table.judge(&of(0)), Verdict::Purged);
-    assert_eq!(table.judge(&of(1)), Verdict::Stale);
-    assert_eq!(table.judge(&of(2)), Verdict::Valid);
+    assert_eq!(table.judge(&of(0)), PurgeEffect::Purged);
+    assert_eq!(table.judge(&of(1)), PurgeEffect::Stale);
+    assert_eq!(table.judge(&of(2)), PurgeEffect::Valid);
     let hits = table.hits(&of(0));
     assert_eq!([hits[0].soft, hits[1].soft], [true, false]);
 }
@@ -285,7 +292,7 @@ fn records_after_a_gap_take_effect_but_do_not_advance_the_position() {
     assert_eq!(table.applied(), Position::default());
     assert!(table.has_gap());
     let old = object("site", "a.test", "/", &[b"b"]);
-    assert_eq!(table.judge(&old), Verdict::Purged);
+    assert_eq!(table.judge(&old), PurgeEffect::Purged);
     take(&mut table, 4, 0, "a");
     assert_eq!(table.applied(), at(10));
     assert!(!table.has_gap());
@@ -321,9 +328,9 @@ fn positions_in_a_newer_log_follow_all_positions_in_an_older_log() {
         as_of: at(900),
         ..object("site", "a.test", "/", &[b"a"])
     };
-    assert_eq!(table.judge(&fetched), Verdict::Valid);
+    assert_eq!(table.judge(&fetched), PurgeEffect::Valid);
     table.apply(&step(&later(5, 3)));
-    assert_eq!(table.judge(&fetched), Verdict::Purged);
+    assert_eq!(table.judge(&fetched), PurgeEffect::Purged);
     assert_eq!(
         table.applied(),
         at(1),
@@ -361,13 +368,13 @@ fn a_full_table_merges_the_oldest_purges_of_the_largest_site_and_loses_none() {
         })
     };
     // Objects without a purge of their own are affected only if they are older than the dropped scopes.
-    assert_eq!(judged("large", b"t3", 2), Verdict::Purged);
-    assert_eq!(judged("large", b"other", 500), Verdict::Purged);
-    assert_eq!(judged("large", b"other", 900), Verdict::Valid);
-    assert_eq!(judged("large", b"t1400", 1_399), Verdict::Purged);
-    assert_eq!(judged("large", b"t1400", 1_400), Verdict::Valid);
-    assert_eq!(judged("small", b"b", 0), Verdict::Valid);
-    assert_eq!(judged("small", b"a", 0), Verdict::Purged);
+    assert_eq!(judged("large", b"t3", 2), PurgeEffect::Purged);
+    assert_eq!(judged("large", b"other", 500), PurgeEffect::Purged);
+    assert_eq!(judged("large", b"other", 900), PurgeEffect::Valid);
+    assert_eq!(judged("large", b"t1400", 1_399), PurgeEffect::Purged);
+    assert_eq!(judged("large", b"t1400", 1_400), PurgeEffect::Valid);
+    assert_eq!(judged("small", b"b", 0), PurgeEffect::Valid);
+    assert_eq!(judged("small", b"a", 0), PurgeEffect::Purged);
 }
 
 #[test]
@@ -403,7 +410,7 @@ fn the_number_of_sites_in_the_table_is_bounded() {
             as_of: at(seq - 1),
             ..object(&name, "a.test", "/", &[])
         };
-        assert_eq!(table.judge(&old), Verdict::Purged);
+        assert_eq!(table.judge(&old), PurgeEffect::Purged);
     }
 }
 
@@ -453,7 +460,7 @@ fn records() -> impl Strategy<Value = Vec<Record>> {
 }
 
 /// Computes the expected verdict by checking every record.
-fn by_definition(records: &[Record], object: &Object<'_>) -> Verdict {
+fn by_definition(records: &[Record], object: &Object<'_>) -> PurgeEffect {
     let covers = |record: &Record| {
         let marks = step(record).marks;
         let url = |host: &str| Mark::Exact(scope::hash(scope::Kind::Url, host, object.target));
@@ -477,9 +484,9 @@ fn by_definition(records: &[Record], object: &Object<'_>) -> Verdict {
     };
     let hit = |soft| records.iter().any(|r| r.purge.soft == soft && covers(r));
     match (hit(false), hit(true)) {
-        (true, _) => Verdict::Purged,
-        (false, true) => Verdict::Stale,
-        (false, false) => Verdict::Valid,
+        (true, _) => PurgeEffect::Purged,
+        (false, true) => PurgeEffect::Stale,
+        (false, false) => PurgeEffect::Valid,
     }
 }
 
@@ -522,7 +529,7 @@ proptest! {
         let expected = by_definition(&records, &object);
         prop_assert_eq!(table(&records).judge(&object), expected);
         let hits = table(&records).hits(&object);
-        prop_assert_eq!(hits.is_empty(), expected == Verdict::Valid);
+        prop_assert_eq!(hits.is_empty(), expected == PurgeEffect::Valid);
         // A table that is too small gives the same verdict or a stricter one.
         let mut small = PurgeTable::new(scopes_max);
         for record in &records {
@@ -530,7 +537,7 @@ proptest! {
             prop_assert!(small.scopes() <= scopes_max);
         }
         let judged = small.judge(&object);
-        prop_assert!(judged == Verdict::Purged || judged == expected);
+        prop_assert!(judged == PurgeEffect::Purged || judged == expected);
     }
 }
 

@@ -47,7 +47,8 @@ use crate::{
     nodes::topology::Topology,
     store::{json, mirror::wait_until},
     trust::invitations::{
-        Attempt, Invitation, InvitationRequest, InvitationsError, Outcome, State as InvitationState,
+        Attempt, Invitation, InvitationRequest, InvitationsError, JoinResult,
+        State as InvitationState,
     },
 };
 
@@ -393,13 +394,13 @@ async fn admit_machine(
     let admitted = app.invitations.admit(invitation, &attempt, &trust).await;
     let (one, outcome) = admitted?;
     match outcome {
-        Outcome::Admitted | Outcome::AlreadyAdmitted => {
+        JoinResult::Admitted | JoinResult::AlreadyAdmitted => {
             if is_invited_again(&trust, &node, one.created_at) {
                 app.trust.readmit(&node, &one.created_by).await?;
             }
         }
-        Outcome::NameTaken => return Err(name_taken(&node, |id| *id == node || is_live(id))),
-        Outcome::Refused(state) | Outcome::RefusedUnrecorded(state) => {
+        JoinResult::NameTaken => return Err(name_taken(&node, |id| *id == node || is_live(id))),
+        JoinResult::Refused(state) | JoinResult::RefusedUnrecorded(state) => {
             return Err(ApiError::new(StatusCode::GONE, one.end_reason(state)));
         }
     }

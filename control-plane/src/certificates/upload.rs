@@ -17,10 +17,10 @@ use super::{needs::uncovered, snapshot::StoredCertificate};
 const NAME_BYTES_MAX: usize = 64;
 
 /// The reason why an upload is rejected: the field, and a message with advice.
-pub(crate) type Refusal = (&'static str, String);
+pub(crate) type InvalidUpload = (&'static str, String);
 
 /// Checks the name of an uploaded certificate.
-pub(crate) fn check_name(name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_name(name: &str) -> Result<(), InvalidUpload> {
     let fits = |b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     let is_only_dots = name.bytes().all(|b| b == b'.');
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(fits) || is_only_dots {
@@ -100,7 +100,7 @@ pub(crate) fn validate<'a>(
     certificate: &Certificate,
     sites: impl Iterator<Item = &'a Site>,
     now_s: u64,
-) -> Result<Vec<String>, Refusal> {
+) -> Result<Vec<String>, InvalidUpload> {
     if certificate.not_after_s() <= now_s {
         let days = (now_s - certificate.not_after_s()) / 86_400;
         let reason = format!("it expired {days} days ago: upload the renewed one");

@@ -17,7 +17,7 @@ use cluster::{
 
 use super::{
     format::count,
-    visits::{Fault, Outcome},
+    visits::{Fault, VisitResult},
 };
 use crate::{
     nodes::{dns::delegation::DnsProblem, misbehaviour_reports::Reports},
@@ -94,7 +94,7 @@ pub(crate) struct Facts {
     /// The addresses of host names; an empty set if a name does not resolve. Names that are missing here are unknown.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The results of the last round of visits.
-    pub visits: Vec<Outcome>,
+    pub visits: Vec<VisitResult>,
     /// The zone that is delegated to the edges.
     pub zone: Option<String>,
     /// The problems with steering by DNS.

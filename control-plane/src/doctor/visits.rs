@@ -38,7 +38,7 @@ const SUSPECTS_MAX: usize = 32;
 
 /// A visit and its result.
 #[derive(Clone, Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct VisitResult {
     pub visit: Visit,
     pub fault: Option<Fault>,
 }
@@ -50,8 +50,8 @@ pub(crate) struct Rounds {
     queue: VecDeque<String>,
     /// The number of hosts at the front of the queue that have not had a turn.
     unvisited: usize,
-    running: JoinSet<Vec<Outcome>>,
-    last: Vec<Outcome>,
+    running: JoinSet<Vec<VisitResult>>,
+    last: Vec<VisitResult>,
     /// The visited addresses that have ever accepted a connection from this machine.
     reached: BTreeSet<IpAddr>,
 }
@@ -102,7 +102,7 @@ impl Rounds {
     pub(crate) async fn run(
         &mut self,
         prepare: impl FnOnce() -> (Client, Vec<Visit>) + Send + 'static,
-    ) -> Vec<Outcome> {
+    ) -> Vec<VisitResult> {
         if self.running.is_empty()
             && let Ok((client, visits)) = spawn_blocking(prepare).await
         {
@@ -115,14 +115,14 @@ impl Rounds {
     }
 
     /// Stores the results of a round, and marks the failures that this machine's own network explains.
-    fn record(&mut self, mut outcomes: Vec<Outcome>) {
+    fn record(&mut self, mut outcomes: Vec<VisitResult>) {
         let reached = outcomes.iter().filter(|one| {
             one.fault != Some(Fault::Connect) || self.reached.contains(&one.visit.address)
         });
         self.reached = reached.map(|one| one.visit.address).collect();
         let v4 = outward_address(Ipv4Addr::UNSPECIFIED.into()).ok();
         let v6 = outward_address(Ipv6Addr::UNSPECIFIED.into()).ok();
-        for Outcome { visit, fault } in &mut outcomes {
+        for VisitResult { visit, fault } in &mut outcomes {
             let source = if visit.address.is_ipv4() { v4 } else { v6 };
             if !self.reached.contains(&visit.address) && visit.may_lack_route(source) {
                 *fault = Some(Fault::NoRoute);
@@ -133,14 +133,14 @@ impl Rounds {
 }
 
 /// Makes the first visit to each address and port, and then the further ones wherever a server responds.
-async fn round(client: Arc<Client>, visits: Vec<Visit>) -> Vec<Outcome> {
+async fn round(client: Arc<Client>, visits: Vec<Visit>) -> Vec<VisitResult> {
     let visit_all = |visits: Vec<Visit>, concurrency| {
         let client = client.clone();
         let outcomes = stream::iter(visits).map(move |visit| {
             let client = client.clone();
             async move {
                 let fault = client.visit(&visit).await.err();
-                Outcome { visit, fault }
+                VisitResult { visit, fault }
             }
         });
         outcomes.buffered(concurrency).collect::<Vec<_>>()
@@ -156,7 +156,7 @@ async fn round(client: Arc<Client>, visits: Vec<Visit>) -> Vec<Outcome> {
         if let fault @ Some(Fault::Connect | Fault::NoResponse | Fault::LargePackets) = first.fault
         {
             let same = further.extract_if(.., |visit| visit.endpoint() == first.visit.endpoint());
-            skipped.extend(same.map(|visit| Outcome { visit, fault }));
+            skipped.extend(same.map(|visit| VisitResult { visit, fault }));
         }
     }
     outcomes.extend(skipped);
@@ -174,7 +174,7 @@ mod tests {
         let mut rounds = Rounds::default();
         let mut seen = BTreeSet::from_iter(rounds.next_hosts(&hosts, 2, Trigger::Periodic));
         assert_eq!(seen.len(), PAIRS_PER_ROUND / 2);
-        let failed = |host| Outcome {
+        let failed = |host| VisitResult {
             visit: Visit::to(host, "192.0.2.1", 80),
             fault: Some(Fault::UnknownSite),
         };
@@ -203,7 +203,7 @@ mod tests {
             ("no IPv6 here", Periodic, Some(Fault::NoRoute), 3),
         ] {
             let visits = hosts.iter().map(|host| Visit::to(host, "192.0.2.1", 80));
-            rounds.last = visits.map(|visit| Outcome { visit, fault }).collect();
+            rounds.last = visits.map(|visit| VisitResult { visit, fault }).collect();
             let next = BTreeSet::from_iter(rounds.next_hosts(&hosts, 3, trigger));
             assert_eq!(next.len(), expected, "{case}");
         }

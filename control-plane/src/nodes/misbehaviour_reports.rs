@@ -10,7 +10,7 @@ use std::{
 
 use cluster::{
     membership::node::NodeId,
-    object::audit::{OriginResponse, Verdict, compare},
+    object::audit::{AuditVerdict, OriginResponse, compare},
 };
 use runtime::sync::locked;
 
@@ -70,20 +70,20 @@ impl Decision {
 /// Decides an accusation.
 pub(crate) fn decide(case: &Case<'_>) -> Decision {
     let judge = |origin: &OriginResponse| compare(case.claimed, case.fetched_ms, origin);
-    if judge(case.accuser_response) != Verdict::Forged {
+    if judge(case.accuser_response) != AuditVerdict::Forged {
         return Decision::Inconclusive;
     }
     let responses = case.witness_responses.iter();
     let responses = responses.filter_map(|(node, origin)| Some((node, origin.as_ref()?)));
     let responses: Vec<_> = responses.collect();
     let agrees = |origin: &OriginResponse| {
-        judge(origin) == Verdict::Forged
-            && compare(case.accuser_response, u64::MAX, origin) == Verdict::Same
+        judge(origin) == AuditVerdict::Forged
+            && compare(case.accuser_response, u64::MAX, origin) == AuditVerdict::Same
     };
     let with_accuser = responses.iter().filter(|(_, origin)| agrees(origin));
     let with_accuser: Vec<NodeId> = with_accuser.map(|(node, _)| (*node).clone()).collect();
     let with_accused = responses.iter();
-    let with_accused = with_accused.filter(|(_, origin)| judge(origin) == Verdict::Same);
+    let with_accused = with_accused.filter(|(_, origin)| judge(origin) == AuditVerdict::Same);
     let too_many_quarantined = (case.quarantined + 1) * QUARANTINED_ONE_IN > case.edges;
     match (with_accuser.is_empty(), with_accused.count()) {
         (true, 0) if responses.is_empty() => Decision::Unproven(

@@ -41,7 +41,7 @@ use self::{
     error::GatewayError,
     gateway::Gateway,
     maintenance::{Maintenance, WriteCounter},
-    markers::{MarkerKeys, Outcome},
+    markers::{MarkedCommit, MarkerKeys},
     messages::{
         COMPACTION, Compaction, KeyValue, RANGE, Range, RangeResponse, TXN, Txn, TxnResponse,
     },
@@ -373,9 +373,9 @@ impl Etcd {
                 .write_hedged(TXN, &guard.once(change, &marker))
                 .await?;
             match guard.outcome(&done, &marker) {
-                Outcome::Applied(revision) => return Ok(CommitOutcome::At(revision)),
-                Outcome::Retry => {}
-                Outcome::Conflict => {
+                MarkedCommit::Applied(revision) => return Ok(CommitOutcome::At(revision)),
+                MarkedCommit::Retry => {}
+                MarkedCommit::Conflict => {
                     if !went_to_one_member {
                         // Invalidate hedged copies of the transaction that are still in flight: its failed condition
                         // might hold again when one arrives.

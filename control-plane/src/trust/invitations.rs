@@ -19,7 +19,7 @@ use runtime::clock::Clock;
 use tracing::{info, warn};
 
 pub(crate) use self::invitation::{
-    Attempt, Invitation, InvitationRequest, Outcome, State, format_time,
+    Attempt, Invitation, InvitationRequest, JoinResult, State, format_time,
 };
 use crate::{
     access::rights::Caller,
@@ -183,7 +183,7 @@ impl Invitations {
         id: &str,
         attempt: &Attempt,
         trust: &Trust,
-    ) -> Result<(Invitation, Outcome), InvitationsError> {
+    ) -> Result<(Invitation, JoinResult), InvitationsError> {
         let Attempt { at, node, from, .. } = attempt;
         for _ in 0..ATTEMPTS_MAX {
             let (mut invitation, revision) = self.load(id).await?;
@@ -191,16 +191,18 @@ impl Invitations {
             let users = invitation.users();
             let outcome = invitation.record_attempt(attempt.clone());
             let (action, note) = match outcome {
-                Outcome::AlreadyAdmitted | Outcome::NameTaken | Outcome::RefusedUnrecorded(_) => {
+                JoinResult::AlreadyAdmitted
+                | JoinResult::NameTaken
+                | JoinResult::RefusedUnrecorded(_) => {
                     info!(id, %node, %from, ?outcome, "join attempt with an invitation token");
                     return Ok((invitation, outcome));
                 }
-                Outcome::Admitted => ("joined with", format!("from {from}")),
-                Outcome::Refused(State::Used) => (
+                JoinResult::Admitted => ("joined with", format!("from {from}")),
+                JoinResult::Refused(State::Used) => (
                     "was refused with the used token of",
                     format!("from {from}; {users}"),
                 ),
-                Outcome::Refused(_) => (
+                JoinResult::Refused(_) => (
                     "was refused with the ended token of",
                     format!("from {from}"),
                 ),
@@ -213,7 +215,7 @@ impl Invitations {
                 continue;
             }
             match outcome {
-                Outcome::Refused(state) => warn!(
+                JoinResult::Refused(state) => warn!(
                     id, %node, %from, state = state.label(), users,
                     "join attempt with a token that is no longer valid; it may have been copied"
                 ),
@@ -338,7 +340,7 @@ mod tests {
         let outcomes = coming.join_all().await;
         let admitted = outcomes
             .iter()
-            .filter(|invitation| matches!(invitation, Ok((_, Outcome::Admitted))));
+            .filter(|invitation| matches!(invitation, Ok((_, JoinResult::Admitted))));
         assert_eq!(admitted.count(), 2);
         let kept = all.all().await.unwrap();
         assert_eq!((kept[0].admitted.len(), kept[0].refused.len()), (2, 3));
@@ -385,7 +387,7 @@ mod tests {
         let attempt = attempt("a");
         let trust = Trust::default();
         let attempted = all.admit(&first.id, &attempt, &trust).await.unwrap();
-        assert_eq!(attempted.1, Outcome::Refused(State::Withdrawn));
+        assert_eq!(attempted.1, JoinResult::Refused(State::Withdrawn));
         for id in ["", "0123456789ab", "../tokens/all"] {
             let unknown = all.withdraw(id, &by).await;
             assert_eq!(unknown, Err(InvitationsError::Unknown), "{id:?}");

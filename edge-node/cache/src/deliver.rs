@@ -12,7 +12,7 @@ use cluster::object::integrity::{CONTENT_DIGEST, REPR_DIGEST};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use self::{conditional::Verdict, multipart::Multipart, range::Ranges};
+use self::{conditional::Preconditions, multipart::Multipart, range::Ranges};
 use crate::{
     entry::{Body, Entry, growing::BodyError},
     sharing::Permit,
@@ -96,12 +96,12 @@ pub fn plan(
         return whole(method, headers, entry);
     }
     match conditional::evaluate(request, stored.status, &stored.headers) {
-        Verdict::Proceed => {}
-        Verdict::NotModified => {
+        Preconditions::Proceed => {}
+        Preconditions::NotModified => {
             let headers = conditional::not_modified_headers(&headers);
             return ResponsePlan::bare(StatusCode::NOT_MODIFIED, headers);
         }
-        Verdict::PreconditionFailed => {
+        Preconditions::PreconditionFailed => {
             return ResponsePlan::refusal(StatusCode::PRECONDITION_FAILED, headers);
         }
     }
@@ -231,7 +231,7 @@ pub fn suffices(method: &Method, request: &HeaderMap, entry: &Entry) -> bool {
     let within =
         |range: &Range<u64>| part.range.start <= range.start && range.end <= part.range.end;
     method == Method::HEAD
-        || conditional::evaluate(request, stored.status, &stored.headers) != Verdict::Proceed
+        || conditional::evaluate(request, stored.status, &stored.headers) != Preconditions::Proceed
         || match range::requested(request, &stored.headers, part.of) {
             Ranges::Whole => false,
             Ranges::One(range) => within(&range),

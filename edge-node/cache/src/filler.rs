@@ -29,7 +29,7 @@ use crate::{
         variants::{Variant, Variants},
     },
     memory::transfers::TransferMemory,
-    tiers::fill::{Fill, FillObserver, FillWaiter, Outcome, abandoned},
+    tiers::fill::{Fill, FillObserver, FillOutcome, FillWaiter, abandoned},
 };
 
 /// The exclusive right to fetch a missing object. If it is dropped without an outcome, all waiters get an error.
@@ -135,9 +135,9 @@ impl Filler {
         if !self.is_current()
             || fits && !self.insert_if_current(fresh.key, Item::Entry(fresh.clone()))
         {
-            return self.conclude(Outcome::Retry);
+            return self.conclude(FillOutcome::Retry);
         }
-        self.conclude(Outcome::Refreshed(fresh.clone()));
+        self.conclude(FillOutcome::Refreshed(fresh.clone()));
         self.cache.digest().list(self.primary, &fresh.head);
         if let (Some(manifest), Some(body)) = (fresh.manifest(), stored_body(&fresh.body)) {
             let claimed = fresh.key == self.primary;
@@ -195,7 +195,7 @@ impl Filler {
             self.cache.start_hit_for_pass_after(self.primary, taken);
         }
         self.release();
-        self.conclude(Outcome::NotShared);
+        self.conclude(FillOutcome::NotShared);
     }
 
     /// Removes the stored object, because the origin has a newer version.
@@ -214,15 +214,15 @@ impl Filler {
     pub fn retry_lookups(mut self) {
         // A waiter that woke before the release would join this fill again, and use up its lookups.
         self.release();
-        self.conclude(Outcome::Retry);
+        self.conclude(FillOutcome::Retry);
     }
 
     /// Fails the fill. All waiters get the error.
     pub fn fail(mut self, error: ServeError) {
-        self.conclude(Outcome::Failed(error));
+        self.conclude(FillOutcome::Failed(error));
     }
 
-    pub(super) fn conclude(&mut self, outcome: Outcome) {
+    pub(super) fn conclude(&mut self, outcome: FillOutcome) {
         self.concluded = true;
         self.fill.end(outcome);
     }
@@ -305,7 +305,7 @@ impl Drop for Filler {
             self.conclude(if has_begun {
                 abandoned()
             } else {
-                Outcome::Retry
+                FillOutcome::Retry
             });
         }
         self.release();

@@ -67,7 +67,7 @@ pub use self::{
     },
     tiers::{
         Cache,
-        fill::{FillObserver, FillStart, FillWaiter, Outcome},
+        fill::{FillObserver, FillOutcome, FillStart, FillWaiter},
         pieces::PinnedPieces,
     },
 };
@@ -216,7 +216,7 @@ impl Cache {
     ) -> Option<Arc<Entry>> {
         let waiter = self.fills().get(&key).map(|fill| fill.follow());
         if let Some(waiter) = waiter
-            && let Outcome::Shared(entry) = waiter.outcome().await
+            && let FillOutcome::Shared(entry) = waiter.outcome().await
         {
             return Some(entry);
         }

@@ -48,7 +48,7 @@ use self::{
     changes::Changes,
     digest::Digest,
     distrust::Distrust,
-    fill::{Fill, Outcome},
+    fill::{Fill, FillOutcome},
     hit_for_pass::HitForPass,
     stalls::StallDetector,
 };
@@ -133,7 +133,7 @@ impl Cache {
     /// Returns the object that a fill is currently fetching for `key`.
     pub fn growing_entry(&self, key: Key) -> Option<(Arc<Entry>, Arc<GrowingBody>)> {
         let fill = self.fills().get(&key).cloned()?;
-        let Outcome::Shared(entry) = fill.outcome()? else {
+        let FillOutcome::Shared(entry) = fill.outcome()? else {
             return None;
         };
         match &entry.body {

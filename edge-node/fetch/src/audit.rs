@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 use cluster::{
     membership::node::NodeId,
     object::{
-        audit::{OriginResponse, Verdict, compare, judge},
+        audit::{AuditVerdict, OriginResponse, compare, judge},
         manifest::Manifest,
     },
     wire::{AuditResponse, AuditTarget, MisbehaviourReport},
@@ -164,7 +164,7 @@ impl Auditor {
             Err(ProbeError::Failed) => return "failed",
         };
         let mut verdict = compare(&claimed, manifest.fetched_at, &origin);
-        if matches!(verdict, Verdict::Forged | Verdict::Suspicious) {
+        if matches!(verdict, AuditVerdict::Forged | AuditVerdict::Suspicious) {
             let second_response = self.probe(&request, HeaderProfile::Browser).await.ok();
             verdict = judge(
                 &claimed,
@@ -182,9 +182,12 @@ impl Auditor {
             origin,
         };
         match verdict {
-            Verdict::Suspicious if mismatch.is_stored => self.drop_suspect(&mismatch).await,
-            Verdict::Same | Verdict::Changed | Verdict::Inconclusive | Verdict::Suspicious => {}
-            Verdict::Forged => Box::pin(self.report_forgery(mismatch, forgeries)).await,
+            AuditVerdict::Suspicious if mismatch.is_stored => self.drop_suspect(&mismatch).await,
+            AuditVerdict::Same
+            | AuditVerdict::Changed
+            | AuditVerdict::Inconclusive
+            | AuditVerdict::Suspicious => {}
+            AuditVerdict::Forged => Box::pin(self.report_forgery(mismatch, forgeries)).await,
         }
         verdict_label(verdict)
     }
@@ -202,7 +205,7 @@ impl Auditor {
     ) -> Result<Option<u32>, &'static str> {
         let stored = self.stored_manifest(request).await.ok_or("skipped")?;
         match compare_manifests(claimed, &stored.manifest) {
-            (Verdict::Forged, piece) => Ok(piece),
+            (AuditVerdict::Forged, piece) => Ok(piece),
             (verdict, _) => Err(verdict_label(verdict)),
         }
     }
@@ -387,19 +390,19 @@ impl Auditor {
 }
 
 /// Returns the metric label for an audit verdict.
-fn verdict_label(verdict: Verdict) -> &'static str {
+fn verdict_label(verdict: AuditVerdict) -> &'static str {
     match verdict {
-        Verdict::Same => "same",
-        Verdict::Changed => "changed",
-        Verdict::Inconclusive => "unclear",
-        Verdict::Suspicious => "suspicion",
-        Verdict::Forged => "lie",
+        AuditVerdict::Same => "same",
+        AuditVerdict::Changed => "changed",
+        AuditVerdict::Inconclusive => "unclear",
+        AuditVerdict::Suspicious => "suspicion",
+        AuditVerdict::Forged => "lie",
     }
 }
 
 /// Judges a peer's manifest (`claimed`) against the `stored` one, as if the origin had just sent the stored object.
 /// Also returns the first piece that differs.
-fn compare_manifests(claimed: &Manifest, stored: &Manifest) -> (Verdict, Option<u32>) {
+fn compare_manifests(claimed: &Manifest, stored: &Manifest) -> (AuditVerdict, Option<u32>) {
     let mut pieces = claimed.pieces.iter().zip(&stored.pieces);
     let piece = pieces.position(|(one, other)| one != other);
     let piece = piece.and_then(|piece| u32::try_from(piece).ok());
@@ -408,7 +411,7 @@ fn compare_manifests(claimed: &Manifest, stored: &Manifest) -> (Verdict, Option<
         [Some(claimed_response), Some(origin)] => {
             compare(&claimed_response, claimed.fetched_at, &origin)
         }
-        _ => Verdict::Inconclusive,
+        _ => AuditVerdict::Inconclusive,
     };
     (verdict, piece)
 }
@@ -463,13 +466,16 @@ mod tests {
         };
         let stored = object("\"a\"", &[1, 2, 3]);
         for (claimed, expected) in [
-            (object("\"a\"", &[1, 2, 3]), (Verdict::Same, None)),
-            (object("\"a\"", &[1, 7, 8]), (Verdict::Forged, Some(1))),
-            (object("\"a\"", &[1, 2]), (Verdict::Forged, None)),
-            (object("\"b\"", &[1, 2, 4]), (Verdict::Changed, Some(2))),
+            (object("\"a\"", &[1, 2, 3]), (AuditVerdict::Same, None)),
+            (object("\"a\"", &[1, 7, 8]), (AuditVerdict::Forged, Some(1))),
+            (object("\"a\"", &[1, 2]), (AuditVerdict::Forged, None)),
+            (
+                object("\"b\"", &[1, 2, 4]),
+                (AuditVerdict::Changed, Some(2)),
+            ),
             (
                 object("W/\"a\"", &[7, 2, 3]),
-                (Verdict::Inconclusive, Some(0)),
+                (AuditVerdict::Inconclusive, Some(0)),
             ),
         ] {
             assert_eq!(

@@ -16,7 +16,7 @@ mod verification;
 use std::sync::Arc;
 
 use settings::quantity::Share;
-use sites::rules::access::Verdict;
+use sites::rules::access::AccessVerdict;
 use state::Services;
 use upstream::origin::queue::OriginSlot;
 
@@ -140,7 +140,11 @@ impl Fetcher {
     }
 
     /// Fails if `verdict` denies the request or takes its URL down.
-    pub fn check_verdict(&self, request: &SiteRequest, verdict: Verdict) -> Result<(), ServeError> {
+    pub fn check_verdict(
+        &self,
+        request: &SiteRequest,
+        verdict: AccessVerdict,
+    ) -> Result<(), ServeError> {
         self.takedowns.check_request(request, verdict)
     }
 

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The steps run until the response headers are known, and return what only the leading request gets ([`Own`]). The
-//! end then gives the waiters their [outcome](cache::Outcome) and writes the body, for which the leader need not wait
+//! end then gives the waiters their [outcome](cache::FillOutcome) and writes the body, for which the leader need not wait
 //! ([`running_fill`]). If the source of a body fails, it continues in [`resumable_fill`] or [`piece_fetch`].
 
 mod detach_on_drop;
@@ -35,7 +35,7 @@ pub(crate) mod version;
 use std::{mem, sync::Arc};
 
 use cache::{
-    Filler, Outcome,
+    FillOutcome, Filler,
     entry::{Entry, Provenance},
     policy,
 };
@@ -366,7 +366,7 @@ impl Fill {
         let writer = ObjectWriter { fetcher, request };
         writer.write(self.filler, object).await;
         fetcher.audits.add_all(self.rejected_copies);
-        let (Some(Outcome::Shared(entry)), None) = (observer.outcome(), &self.stale) else {
+        let (Some(FillOutcome::Shared(entry)), None) = (observer.outcome(), &self.stale) else {
             return;
         };
         report_demand(fetcher, request, &entry, !is_from_origin);

@@ -20,7 +20,7 @@ use cache::{
     entry::content_length,
     headers::cookie,
     key,
-    policy::{self, RequestFacts, UnstorableReason, credentials, refusals::Refusal},
+    policy::{self, RequestFacts, UnstorableReason, credentials, refusals::CacheRefusal},
     sharing,
     vary::{self, Vary},
 };
@@ -30,7 +30,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, BodyStream};
 use runtime::sync::locked;
-use sites::rules::access::{Checks, Verdict};
+use sites::rules::access::{AccessVerdict, Checks};
 use tracing::debug;
 use upstream::{http_client, origin::OriginBody};
 
@@ -123,7 +123,7 @@ impl GuestRequests {
             return false;
         }
         let names = request.named_credentials();
-        let refusal = Refusal::unlocked(&names, rules, now_ms);
+        let refusal = CacheRefusal::unlocked(&names, rules, now_ms);
         self.fetcher.refusals.record(request.object.key, refusal);
         if let Some(copy) = miss.guest_copy() {
             if freshness.is_shareable()
@@ -209,7 +209,7 @@ impl GuestRequests {
             let mut rules = guest.site.access.selected(checks);
             checks.is_private && rules.any(|(_, rule)| rule.written.action != Action::Limit)
         };
-        let is_open = decisions.verdict == Verdict::Serve
+        let is_open = decisions.verdict == AccessVerdict::Serve
             && !needs_login(decisions.checks)
             && !needs_login(decisions.fallback.1)
             && !guest.has_credentials();

@@ -3,7 +3,7 @@
 //! object at once, a node must not wait for a fill that may wait for it, and a prefetch yields to all other work.
 //!
 //! The result passes through three types. The cache returns a [`Lookup`], a fill gives its waiters an
-//! [`Outcome`](cache::Outcome), and the caller gets a [`Found`].
+//! [`FillOutcome`](cache::FillOutcome), and the caller gets a [`Found`].
 
 pub(crate) mod delivery;
 mod shared;

@@ -5,10 +5,10 @@ pub(super) mod confirmation;
 use std::{sync::Arc, time::Duration};
 
 use cache::{
-    Outcome,
+    FillOutcome,
     deliver::cache_status::Fwd,
     entry,
-    policy::{self, UnstorableReason, refusals::Refusal},
+    policy::{self, UnstorableReason, refusals::CacheRefusal},
 };
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use runtime::request_error::ServeError;
@@ -171,7 +171,7 @@ impl Pass<'_> {
         let request = self.request;
         let cache = &fetcher.services.cache;
         let key = request.object.key;
-        let refusal = Refusal::of(
+        let refusal = CacheRefusal::of(
             reason,
             status,
             response.headers(),
@@ -225,7 +225,7 @@ impl Pass<'_> {
         let fill = Fill::new(fetcher, filler, request, self.miss, slot).adopt(response);
         match fill.outcome(waiter).await {
             (_, Own::Response(response)) => Ok(Some(Found::Private(response))),
-            (Outcome::Shared(entry), Own::Headers(headers)) => {
+            (FillOutcome::Shared(entry), Own::Headers(headers)) => {
                 let delivery = |permit| DeliveryInfo {
                     own_headers: Some(headers),
                     ..DeliveryInfo::filled(permit, true, self.miss.fwd, entry.head.status)
@@ -233,7 +233,7 @@ impl Pass<'_> {
                 let delivery = request.confirmed(&entry).map(delivery);
                 Ok(delivery.map(|delivery| Found::Entry(entry, delivery)))
             }
-            (Outcome::Failed(error), _) => Err(error),
+            (FillOutcome::Failed(error), _) => Err(error),
             _ => Ok(None),
         }
     }

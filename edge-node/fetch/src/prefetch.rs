@@ -12,7 +12,7 @@
 use std::{net::Ipv4Addr, sync::Arc};
 
 use cache::{
-    FillRole, Lookup, Outcome,
+    FillOutcome, FillRole, Lookup,
     entry::{Body, Entry, Provenance},
     policy::media::MediaFile,
 };
@@ -20,7 +20,7 @@ use cluster::{object::key::Key, wire::WarmSource};
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use runtime::request_error::{ServeError, Side};
 use serve::visitor::{Scheme, Visitor, is_host};
-use sites::{public_endpoints::SchemeDecision, rules::access::Verdict};
+use sites::{public_endpoints::SchemeDecision, rules::access::AccessVerdict};
 use state::Services;
 
 use super::{
@@ -198,7 +198,7 @@ impl Prefetcher {
             }
         };
         match outcome {
-            Some(Outcome::Shared(entry)) => {
+            Some(FillOutcome::Shared(entry)) => {
                 if let Body::Growing(growing) = &entry.body
                     && let Err(error) = growing.ended().await
                 {
@@ -206,15 +206,15 @@ impl Prefetcher {
                 }
                 Ok(Some(source(&entry.from)))
             }
-            Some(Outcome::Refreshed(entry)) => Ok(Some(source(&entry.from))),
-            Some(Outcome::Retry) => Ok(None),
-            Some(Outcome::NotShared) => match own {
+            Some(FillOutcome::Refreshed(entry)) => Ok(Some(source(&entry.from))),
+            Some(FillOutcome::Retry) => Ok(None),
+            Some(FillOutcome::NotShared) => match own {
                 Own::Response(response) if !response.status().is_success() => {
                     Err(status_error(response.status()))
                 }
                 _ => Err(self.not_shared(search.request)),
             },
-            Some(Outcome::Failed(error)) => Err(error.into()),
+            Some(FillOutcome::Failed(error)) => Err(error.into()),
             None => Err(PrefetchError::new(
                 RetryAdvice::Later,
                 "the fill was abandoned",
@@ -333,14 +333,16 @@ pub(crate) fn judge(fetcher: &Fetcher, file: &SiteRequest, found: &Found) -> boo
 fn check_rules(request: &SiteRequest) -> Result<(), PrefetchError> {
     let never = |reason: &str| Err(PrefetchError::new(RetryAdvice::Never, reason));
     match request.decisions.verdict {
-        Verdict::Deny { rule, .. } => {
+        AccessVerdict::Deny { rule, .. } => {
             never(&format!("access rule {} of the site denies it", rule + 1))
         }
-        Verdict::TooLong => never("its path is too long"),
-        Verdict::Maintenance => never("the site is in maintenance"),
-        Verdict::TakenDown { .. } => never("the site has taken it down"),
-        Verdict::Serve if request.decisions.bypasses => never("the site bypasses the cache for it"),
-        Verdict::Serve => Ok(()),
+        AccessVerdict::TooLong => never("its path is too long"),
+        AccessVerdict::Maintenance => never("the site is in maintenance"),
+        AccessVerdict::TakenDown { .. } => never("the site has taken it down"),
+        AccessVerdict::Serve if request.decisions.bypasses => {
+            never("the site bypasses the cache for it")
+        }
+        AccessVerdict::Serve => Ok(()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cache::{FillRole, Filler, Lookup, deliver::cache_status::Fwd, entry::Entry, sharing::Permit};
 use http::{Method, header};
 use runtime::request_error::{Kind, ServeError};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use crate::{
     fetcher::Fetcher,
@@ -99,7 +99,7 @@ impl<'a> VisitorSearch<'a> {
         }
         let (role, stale) = match self.search.look_up().await {
             Lookup::Fresh(entry, permit) => {
-                let delivery = DeliveryInfo::hit(permit, Outcome::Hit);
+                let delivery = DeliveryInfo::hit(permit, RequestOutcome::Hit);
                 return Ok(Some(Found::Entry(entry, delivery)));
             }
             Lookup::Stale {
@@ -181,7 +181,7 @@ impl<'a> VisitorSearch<'a> {
             return Some(Found::Pass);
         }
         if let Some(permit) = permit {
-            let delivery = DeliveryInfo::hit(permit, Outcome::Stale);
+            let delivery = DeliveryInfo::hit(permit, RequestOutcome::Stale);
             return Some(Found::Entry(stale.clone(), delivery));
         }
         let error = fetcher.outage(request)?;
@@ -229,7 +229,7 @@ impl<'a> VisitorSearch<'a> {
             let fallback =
                 |entry: Arc<Entry>| Some((search.request.fallback(&entry, now_ms)?, entry));
             let (permit, entry) = stale.and_then(fallback).ok_or(error)?;
-            let delivery = DeliveryInfo::hit(permit, Outcome::Stale);
+            let delivery = DeliveryInfo::hit(permit, RequestOutcome::Stale);
             return Ok(Some(Found::Entry(entry, delivery)));
         }
         rules.record_forward(search.miss.fwd);

@@ -19,7 +19,7 @@ use crate::{
     public_endpoints::SchemeDecision,
     rules::{
         Bypass, CompiledSite,
-        access::{AccessRequest, Checks, Verdict},
+        access::{AccessRequest, AccessVerdict, Checks},
         by_path::{CompiledResponse, PathSettings},
         selection::Selection,
     },
@@ -78,7 +78,7 @@ pub enum Action {
     RefusePlainHttp,
     /// Redirect to HTTPS.
     RedirectToHttps,
-    /// Refuse the request because of its [`Verdict`].
+    /// Refuse the request because of its [`AccessVerdict`].
     Refuse,
     /// Respond to a CORS preflight with these headers.
     Preflight(Box<HeaderMap>),
@@ -100,11 +100,11 @@ pub enum Action {
 #[derive(Clone, Copy)]
 pub struct RuleDecisions {
     /// Whether the request is served, denied or taken down.
-    pub verdict: Verdict,
+    pub verdict: AccessVerdict,
     /// The access rules that the request must pass first.
     pub checks: Checks,
     /// The verdict and the access rules that apply in addition if the response is the URL's fallback.
-    pub fallback: (Verdict, Checks),
+    pub fallback: (AccessVerdict, Checks),
     /// The conditions of path rules that the request meets.
     pub selection: Selection,
     /// Whether the request bypasses the cache.
@@ -126,7 +126,7 @@ impl<'a> Arrival<'a> {
             response.is_none() && !settings.origin_site(&site.origins).origins.is_empty();
         let preflight = settings.headers.preflight(request.method, request.headers);
         let mut decisions = RuleDecisions {
-            verdict: Verdict::Serve,
+            verdict: AccessVerdict::Serve,
             checks: Checks::default(),
             fallback: Default::default(),
             selection,
@@ -173,7 +173,7 @@ impl<'a> Arrival<'a> {
             Action::RefusePlainHttp
         } else if decisions.scheme == SchemeDecision::Redirect {
             Action::RedirectToHttps
-        } else if decisions.verdict != Verdict::Serve {
+        } else if decisions.verdict != AccessVerdict::Serve {
             Action::Refuse
         } else if let Some(headers) = preflight {
             Action::Preflight(Box::new(headers))

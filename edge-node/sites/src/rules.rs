@@ -37,7 +37,7 @@ use upstream::origin::SiteOrigins;
 
 pub use self::by_path::SiteContext;
 use self::{
-    access::{AccessList, AccessRequest, Checks, Verdict},
+    access::{AccessList, AccessRequest, AccessVerdict, Checks},
     by_path::{CompiledRule, PathSettings, RuleList},
     path::{LaxPatterns, PathForms},
     response_edits::ResponseEdits,
@@ -198,19 +198,19 @@ impl CompiledSite {
         &self,
         visit: AccessRequest<'_>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
-    ) -> (Verdict, Checks) {
+    ) -> (AccessVerdict, Checks) {
         let path = visit.path;
         let host = visit.url.host;
         if path.is_too_long {
-            return (Verdict::TooLong, Checks::default());
+            return (AccessVerdict::TooLong, Checks::default());
         }
         if let Some(index) = self.takedowns.of_url(path, visit.query, host, &self.key) {
-            return (Verdict::TakenDown { index }, Checks::default());
+            return (AccessVerdict::TakenDown { index }, Checks::default());
         }
         if let Some(maintenance) = &self.config.maintenance {
             let is_exempt = |address| maintenance.except.iter().any(|own| own.contains(address));
             if !visit.client.is_some_and(is_exempt) {
-                return (Verdict::Maintenance, Checks::default());
+                return (AccessVerdict::Maintenance, Checks::default());
             }
         }
         let (verdict, mut checks) = self.access.evaluate(visit, None, &country);
@@ -234,7 +234,7 @@ impl CompiledSite {
             .chain(of_target)
             .chain(of_page_file);
         others.fold((verdict, checks), |first, (other, more)| match first {
-            (Verdict::Serve, checks) => (other, checks.and(more)),
+            (AccessVerdict::Serve, checks) => (other, checks.and(more)),
             refused => refused,
         })
     }

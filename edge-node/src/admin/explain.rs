@@ -27,7 +27,7 @@ use cache::{
 use cluster::{
     membership::node::NodeId,
     object::{key::Key, manifest::hash_in_hex},
-    purge::{Hit, Position, Verdict},
+    purge::{Hit, Position, PurgeEffect},
     site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
     wire::Remedy,
 };
@@ -547,11 +547,11 @@ impl KeyedRequest<'_> {
 /// Describes the takedown that denies a request, if there is one.
 fn describe_takedown(
     site: &CompiledSite,
-    verdict: access::Verdict,
+    verdict: access::AccessVerdict,
     stored: Option<&Entry>,
 ) -> Option<String> {
     let index = match verdict {
-        access::Verdict::TakenDown { index } => index,
+        access::AccessVerdict::TakenDown { index } => index,
         _ => site.takedowns.of_body(&stored?.content_hash(None)?)?,
     };
     site.takedowns.get(index).map(Takedown::describe)
@@ -561,9 +561,9 @@ impl PurgeReport {
     fn of(purges: &Purges, named: PurgeSubject<'_>, stored: Option<&Entry>) -> Self {
         let judged = stored.map(|entry| {
             let verdict = match purges.combined_verdict(named, entry) {
-                Verdict::Valid => "good",
-                Verdict::Stale => "stale",
-                Verdict::Purged => "gone",
+                PurgeEffect::Valid => "good",
+                PurgeEffect::Stale => "stale",
+                PurgeEffect::Purged => "gone",
             };
             let hits = purges.hits(named, &entry.head.headers, entry.head.as_of);
             (verdict, hits)

@@ -19,7 +19,7 @@ use sites::{
     public_endpoints::PublicEndpoints,
     rules::{
         CompiledSite,
-        access::{Checks, Verdict},
+        access::{AccessVerdict, Checks},
         by_path::PathSettings,
         origin_plan::OriginPlan,
     },
@@ -206,10 +206,10 @@ fn describe(plan: &Plan<'_>, arrival: Arrival<'_>, sample: &Sample) -> Decision 
     match (&plan.action, plan.decisions.verdict) {
         (plan::Action::RefusePlainHttp, _) => refuse(403, "because plain HTTP is refused"),
         (plan::Action::RedirectToHttps, _) => Decision::ToHttps,
-        (_, Verdict::TooLong) => refuse(414, "because the path is too long"),
-        (_, Verdict::TakenDown { .. }) => refuse(451, "from a takedown"),
-        (_, Verdict::Maintenance) => refuse(503, "because the site is in maintenance"),
-        (_, Verdict::Deny { status, rule }) => Decision::Refuse {
+        (_, AccessVerdict::TooLong) => refuse(414, "because the path is too long"),
+        (_, AccessVerdict::TakenDown { .. }) => refuse(451, "from a takedown"),
+        (_, AccessVerdict::Maintenance) => refuse(503, "because the site is in maintenance"),
+        (_, AccessVerdict::Deny { status, rule }) => Decision::Refuse {
             status,
             cause: format!("from access rule {}", rule + 1),
             rule: Some(rule),

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::HashMap, sync::Arc};
 
 use cache::{
     headers::cookie::cookies,
-    policy::{UnstorableReason, refusals::Refusal},
+    policy::{UnstorableReason, refusals::CacheRefusal},
 };
 use cluster::{
     site::access::UNKNOWN_COUNTRY,
@@ -16,7 +16,7 @@ use cluster::{
 use http::header;
 use settings::network::Network;
 use sites::Sites;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::{
     Admin,
@@ -157,14 +157,14 @@ fn matches(filter: &RequestFilter, sample: &Sample, sites: &Sites, now_ms: u64) 
 fn has_result(sample: &Sample, filter: CacheFilter) -> bool {
     let outcome = match filter {
         CacheFilter::Uncached => return is_uncached(sample),
-        CacheFilter::Hit => Outcome::Hit,
-        CacheFilter::Stale => Outcome::Stale,
-        CacheFilter::Revalidated => Outcome::Revalidated,
-        CacheFilter::Miss => Outcome::Miss,
-        CacheFilter::Collapsed => Outcome::Collapsed,
-        CacheFilter::Pass => Outcome::Pass,
-        CacheFilter::Error => Outcome::Error,
-        CacheFilter::Aborted => Outcome::Aborted,
+        CacheFilter::Hit => RequestOutcome::Hit,
+        CacheFilter::Stale => RequestOutcome::Stale,
+        CacheFilter::Revalidated => RequestOutcome::Revalidated,
+        CacheFilter::Miss => RequestOutcome::Miss,
+        CacheFilter::Collapsed => RequestOutcome::Collapsed,
+        CacheFilter::Pass => RequestOutcome::Pass,
+        CacheFilter::Error => RequestOutcome::Error,
+        CacheFilter::Aborted => RequestOutcome::Aborted,
     };
     sample.outcome == outcome
 }
@@ -254,7 +254,7 @@ fn why_uncached(exchange: &Exchange, handling: &Handling) -> Option<String> {
         }
         Ok(freshness) => {
             let seconds = freshness.lifetime.as_secs();
-            let is_stored = exchange.sample.outcome != Outcome::Pass;
+            let is_stored = exchange.sample.outcome != RequestOutcome::Pass;
             return is_stored
                 .then(|| format!("no fresh copy was here; it is cached for {seconds} s"));
         }
@@ -263,9 +263,9 @@ fn why_uncached(exchange: &Exchange, handling: &Handling) -> Option<String> {
             return None;
         }
         Err(UnstorableReason::Credentials) => {
-            Refusal::unlocked(&credential_names(handling), rules, at_ms)
+            CacheRefusal::unlocked(&credential_names(handling), rules, at_ms)
         }
-        Err(reason) => Refusal::of(reason, exchange.status, &exchange.response, rules, at_ms),
+        Err(reason) => CacheRefusal::of(reason, exchange.status, &exchange.response, rules, at_ms),
     };
     Some(refusal.to_string())
 }

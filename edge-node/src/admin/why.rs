@@ -9,14 +9,14 @@ use cache::{
     policy::{
         Basis, CacheControl, Rules, ValidationReason,
         headers::BORROWED_LIFETIME,
-        refusals::{Refusal, display_name},
+        refusals::{CacheRefusal, display_name},
         targeted::GoverningDirectives,
     },
     sharing::{self, Decision, Occasion, PassReason, Recipient, ServeReason},
 };
 use cluster::site::access::Access;
 use http::{HeaderMap, Method, header};
-use sites::rules::{Bypass, CompiledSite, access::Verdict};
+use sites::rules::{Bypass, CompiledSite, access::AccessVerdict};
 use upstream::peers::order::{Comparison, Order};
 
 const UNCONFIRMED: &str =
@@ -28,7 +28,7 @@ pub(super) struct Case<'a> {
     pub(super) site: &'a CompiledSite,
     pub(super) rules: &'a Rules,
     pub(super) url: SpelledUrl<'a>,
-    pub(super) verdict: Verdict,
+    pub(super) verdict: AccessVerdict,
     /// A description of the takedown that denies the request.
     pub(super) taken_down: Option<&'a str>,
     pub(super) client: Option<IpAddr>,
@@ -46,7 +46,7 @@ pub(super) struct Case<'a> {
     pub(super) has_requested_bytes: bool,
     /// For a range served from slices: how many are stored here, and how many are needed.
     pub(super) slices: Option<(usize, usize)>,
-    pub(super) refusal: Option<&'a Refusal>,
+    pub(super) refusal: Option<&'a CacheRefusal>,
     /// The comparison that decides whether peers or the origin are tried first.
     pub(super) order: &'a Comparison,
     /// Whether the object was just purged, in which case peers are always tried last.
@@ -64,7 +64,7 @@ pub(super) fn outcome(case: &Case<'_>) -> String {
     if case.taken_down.is_some() {
         return "denied with 451, without contacting another server".to_owned();
     }
-    if let Verdict::Deny { status, .. } = case.verdict {
+    if let AccessVerdict::Deny { status, .. } = case.verdict {
         return format!("denied with {status}");
     }
     if !case.is_cacheable() {
@@ -114,7 +114,7 @@ pub(super) fn reasons(case: &Case<'_>) -> Vec<String> {
     if let Some(description) = case.taken_down {
         return vec![format!("taken down by site {}: {description}", site.name)];
     }
-    if let Verdict::Deny { rule, .. } = case.verdict {
+    if let AccessVerdict::Deny { rule, .. } = case.verdict {
         let description = site.access.get(rule).map(|rule| rule.hidden().describe());
         let number = rule + 1;
         let description = description.unwrap_or_default();
@@ -210,7 +210,7 @@ impl Case<'_> {
         !self.is_cacheable()
             || self.bypass.is_some()
             || self.taken_down.is_some()
-            || matches!(self.verdict, Verdict::Deny { .. })
+            || matches!(self.verdict, AccessVerdict::Deny { .. })
     }
 
     fn decide(&self, head: &Head, occasion: Occasion) -> Decision {
@@ -358,7 +358,7 @@ impl Case<'_> {
         Some(description)
     }
 
-    fn describe_refusal(&self, refusal: &Refusal) -> String {
+    fn describe_refusal(&self, refusal: &CacheRefusal) -> String {
         let ago_s = self.now_ms.saturating_sub(refusal.at_ms) / 1000;
         format!("not stored {ago_s} s ago: {refusal}")
     }
@@ -430,7 +430,7 @@ mod tests {
         rules: &str,
         request: (&str, &str, &[(&'static str, &str)]),
         stored: Option<(u16, &[(&'static str, &str)])>,
-        refusal: Option<&Refusal>,
+        refusal: Option<&CacheRefusal>,
     ) -> (String, String) {
         let base = "name = 'www'\nhosts = ['*']\norigins = ['http://o']\n";
         let site: Site = toml::from_str(&format!("{base}{rules}")).unwrap();
@@ -634,7 +634,7 @@ mod tests {
 
     #[test]
     fn a_miss_is_explained_by_what_prevents_caching() {
-        let refusal = Refusal::event_stream(NOW_MS - 3_000);
+        let refusal = CacheRefusal::event_stream(NOW_MS - 3_000);
         let rules = "[bypass]\ncookies = ['session*']\n[[access]]\naction = 'deny'\npaths = ['/x/']\n\
                      [[rule]]\npath = '/v/'\nrange_miss = 'part'";
         let fetched = "fetched from the origin: no peer advertises it";

@@ -20,7 +20,7 @@ pub(super) const SAMPLE_QUERIES_MAX: usize = 16;
 pub(super) const SAMPLE_READERS_MAX: usize = 2;
 
 /// The status and the reason with which a request is refused.
-type Refusal = (StatusCode, String);
+type StatusAndReason = (StatusCode, String);
 
 impl PeerApi {
     pub(super) async fn requests(
@@ -69,7 +69,7 @@ impl PeerApi {
         connection: &Connection,
         request: Request<RequestBody>,
         bytes_max: usize,
-    ) -> Result<(Admin, OwnedSemaphorePermit, T), Refusal> {
+    ) -> Result<(Admin, OwnedSemaphorePermit, T), StatusAndReason> {
         if self.control_plane(connection).is_none() {
             let reason = "the sender is not a control plane that this edge knows over TLS";
             return Err((StatusCode::FORBIDDEN, reason.to_owned()));
@@ -92,6 +92,6 @@ impl PeerApi {
     }
 }
 
-fn refuse((status, reason): Refusal) -> Response<PeerBody> {
+fn refuse((status, reason): StatusAndReason) -> Response<PeerBody> {
     error_response(status, &reason, None)
 }

@@ -29,7 +29,7 @@ use fetch::{Credentials, SiteRequest};
 use http::{HeaderMap, HeaderValue};
 use runtime::{clients::client, request_error::Kind};
 use sites::rules::{
-    access::{AccessRule, Refusal},
+    access::{AccessRefusal, AccessRule},
     path::PathForms,
 };
 
@@ -106,7 +106,7 @@ impl AccessControl {
         credentials: &Credentials,
         path: &str,
         country: Option<&str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccessRefusal> {
         match rule.written.action {
             Action::Allow | Action::Deny | Action::Check => Ok(()),
             Action::Limit => self.count(rule, request, Count::All),
@@ -147,9 +147,11 @@ impl AccessControl {
         rule: &AccessRule,
         request: CheckedRequest<'_>,
         count: Count,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccessRefusal> {
         let counter = self.counter(rule, request, count);
-        counter.map_or(Ok(()), |counter| counter.take().map_err(Refusal::Limited))
+        counter.map_or(Ok(()), |counter| {
+            counter.take().map_err(AccessRefusal::Limited)
+        })
     }
 
     fn counter(
@@ -183,9 +185,9 @@ impl AccessControl {
         rule: &AccessRule,
         request: CheckedRequest<'_>,
         credentials: &Credentials,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccessRefusal> {
         let authorization = credentials.authorization.as_ref();
-        let authorization = authorization.ok_or(Refusal::Other(Kind::Login))?;
+        let authorization = authorization.ok_or(AccessRefusal::Other(Kind::Login))?;
         let users = || {
             request
                 .site
@@ -199,9 +201,9 @@ impl AccessControl {
         let from = client(request.address);
         let verified = (self.passwords).verify(authorization, site, from, rule.id, users, failures);
         verified.await.map_err(|error| match error {
-            LoginError::Wrong => Refusal::Other(Kind::Login),
-            LoginError::TooMany(wait) => Refusal::Limited(wait),
-            LoginError::Busy => Refusal::Other(Kind::Overloaded),
+            LoginError::Wrong => AccessRefusal::Other(Kind::Login),
+            LoginError::TooMany(wait) => AccessRefusal::Limited(wait),
+            LoginError::Busy => AccessRefusal::Other(Kind::Overloaded),
         })
     }
 
@@ -212,14 +214,14 @@ impl AccessControl {
         credentials: &Credentials,
         path: &str,
         country: Option<&str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccessRefusal> {
         let covers = |prefix: &str| {
             prefix.starts_with('/')
                 && PathForms::of(path.as_bytes()).all_match(&PathPattern::prefix(prefix))
         };
         let link =
             (credentials.link.as_ref()).filter(|(link, _)| link.token_path().is_none_or(covers));
-        let (link, _) = link.ok_or(Refusal::Other(Kind::BadLink))?;
+        let (link, _) = link.ok_or(AccessRefusal::Other(Kind::BadLink))?;
         let reveal = |key| request.site.reveal(key, self.secret.as_ref()).ok();
         let texts: Vec<_> = rule.written.keys.iter().filter_map(reveal).collect();
         // Earlier releases have stored keys that are rejected today.
@@ -232,8 +234,8 @@ impl AccessControl {
         };
         link.verify(&keys, rule.written.legacy, bearer)
             .map_err(|error| match error {
-                LinkError::Invalid => Refusal::Other(Kind::BadLink),
-                LinkError::Expired => Refusal::Other(Kind::ExpiredLink),
+                LinkError::Invalid => AccessRefusal::Other(Kind::BadLink),
+                LinkError::Expired => AccessRefusal::Other(Kind::ExpiredLink),
             })
     }
 
@@ -241,13 +243,13 @@ impl AccessControl {
         &self,
         rule: &AccessRule,
         request: CheckedRequest<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AccessRefusal> {
         let difficulty = rule.written.difficulty.unwrap_or(DIFFICULTY_DEFAULT);
         let has_solved =
             holder(request).has_solved(&self.challenge_keys(), difficulty, request.now_ms / 1000);
         has_solved
             .then_some(())
-            .ok_or(Refusal::Challenge(difficulty))
+            .ok_or(AccessRefusal::Challenge(difficulty))
     }
 
     /// Checks whether the visitor has solved a challenge of any kind.
@@ -262,12 +264,12 @@ impl AccessControl {
     pub(super) fn challenge_body(
         &self,
         request: CheckedRequest<'_>,
-        refusal: Refusal,
+        refusal: AccessRefusal,
     ) -> Option<String> {
         let (holder, difficulty) = match refusal {
-            Refusal::Challenge(difficulty) => (holder(request), difficulty),
-            Refusal::OverloadChallenge => (roaming_holder(request), OVERLOAD_DIFFICULTY),
-            Refusal::Limited(_) | Refusal::Other(_) => return None,
+            AccessRefusal::Challenge(difficulty) => (holder(request), difficulty),
+            AccessRefusal::OverloadChallenge => (roaming_holder(request), OVERLOAD_DIFFICULTY),
+            AccessRefusal::Limited(_) | AccessRefusal::Other(_) => return None,
         };
         let key = self.challenge_keys().first().copied();
         Some(holder.page_body(

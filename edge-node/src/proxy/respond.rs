@@ -24,7 +24,7 @@ use fetch::{DeliveryInfo, Miss, RequestedObject, SiteRequest, UpstreamResponse};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use runtime::request_error::{ERROR_TYPE, Kind, RETRY_AFTER, ServeError};
 use sites::forward;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use upstream::{http_client::grpc, shield::protocol::ConditionsSent};
 
 use self::{
@@ -226,7 +226,7 @@ impl Proxy {
         policy::strip_hop_by_hop(&mut parts.headers);
         let detail = from.to_string();
         self.add_unstored_status(request, miss.fwd, parts.status, &detail, &mut parts.headers);
-        let trace = Trace::of(request, Outcome::Pass, from.source(), parts.status);
+        let trace = Trace::of(request, RequestOutcome::Pass, from.source(), parts.status);
         let payload = match request.head.method {
             Method::HEAD => Payload::empty(trace),
             _ => Payload::origin(body, trace),
@@ -297,9 +297,10 @@ impl Proxy {
         let message = error.sentence();
         let what = without_token(&what).into_owned();
         tracing::debug!(what, side = ?error.side(), kind = error.token(), detail = &*without_token(&error.detail), "sending error response");
-        let trace =
-            |request: &SiteRequest| Trace::of(request, Outcome::Error, Source::Memory, status);
-        let siteless = || Trace::new(Outcome::Error, Source::Memory, status);
+        let trace = |request: &SiteRequest| {
+            Trace::of(request, RequestOutcome::Error, Source::Memory, status)
+        };
+        let siteless = || Trace::new(RequestOutcome::Error, Source::Memory, status);
         let mut trace = request.map_or_else(siteless, trace);
         trace.request_line = what;
         trace.refusing_rule = error.rule;
@@ -359,7 +360,7 @@ impl Proxy {
 /// Turns an error of this node into the response that gRPC clients expect: status 200, and no body.
 pub(super) fn convert_error_for_grpc(response: &mut Response<Payload>) {
     let trace = response.body_mut().trace_mut();
-    if !trace.is_some_and(|trace| trace.outcome == Outcome::Error) {
+    if !trace.is_some_and(|trace| trace.outcome == RequestOutcome::Error) {
         return;
     }
     let status = std::mem::take(response.status_mut());

@@ -27,7 +27,7 @@ use cluster::membership::node::NodeId;
 use runtime::{clock::Clock, forwarded::HeaderSource, task::spawn_blocking};
 use serve::{connection::protocol::Protocol, visitor::Scheme};
 use sites::Sites;
-use state::metrics::{Metrics, Outcome};
+use state::metrics::{Metrics, RequestOutcome};
 use tokio::time::timeout;
 
 pub(crate) use self::draft::{Draft, Head};
@@ -73,7 +73,7 @@ pub(crate) struct Record<'a> {
     /// Whether it did so because its source failed.
     pub is_broken: bool,
     /// The outcome of the request.
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
     /// The source of the response's bytes.
     pub source: Source,
     /// The `detail` in `Cache-Status`.
@@ -99,7 +99,7 @@ pub(crate) struct Completion<'a> {
     pub bytes: u64,
     pub is_truncated: bool,
     pub is_broken: bool,
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
     pub source: Source,
     pub detail: &'a str,
     pub country: Option<&'a str>,

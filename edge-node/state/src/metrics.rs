@@ -35,14 +35,14 @@ use serve::{
 };
 use upstream::{Events, origin::queue::Traffic};
 
-pub use self::labels::{Outcome, Shed};
+pub use self::labels::{RequestOutcome, Shed};
 use self::{responses::ResponseCounters, traffic::FirstByteCounts};
 
 /// All metrics of the process.
 pub struct Metrics {
     registry: Registry,
-    /// Response time histograms, indexed by [`Outcome`].
-    duration: [Histogram; Outcome::ALL.len()],
+    /// Response time histograms, indexed by [`RequestOutcome`].
+    duration: [Histogram; RequestOutcome::ALL.len()],
     /// Counters of shed requests and connections, indexed by [`Shed`].
     shed: [IntCounter; Shed::ALL.len()],
     /// Counters of clients that hit a flood limit, indexed by [`Flood`].
@@ -321,7 +321,7 @@ fn registered<F: Collector + Clone + 'static>(
 pub struct SiteMetrics {
     /// The site's name; empty for requests that have no site.
     pub name: String,
-    requests: [IntCounter; Outcome::ALL.len()],
+    requests: [IntCounter; RequestOutcome::ALL.len()],
     bytes: [IntCounter; Source::ALL.len()],
     /// Request counts by status class and time to first byte.
     first_byte: FirstByteCounts,
@@ -369,7 +369,7 @@ impl Metrics {
         cluster.build.with_label_values(&[version]).set(1);
         cluster.members_max.set(as_i64(NODES_MAX as u64));
         Arc::new(Self {
-            duration: Outcome::ALL.map(|o| duration.with_label_values(&[o.label()])),
+            duration: RequestOutcome::ALL.map(|o| duration.with_label_values(&[o.label()])),
             shed: Shed::ALL.map(|reason| requests.shed.with_label_values(&[reason.label()])),
             floods: Flood::ALL.map(|limit| requests.floods.with_label_values(&[limit.label()])),
             sites: Mutex::default(),
@@ -402,7 +402,8 @@ impl Metrics {
         let origins = &self.origins;
         let metrics = Arc::new(SiteMetrics {
             name: site.to_owned(),
-            requests: Outcome::ALL.map(|o| requests.answered.with_label_values(&[site, o.label()])),
+            requests: RequestOutcome::ALL
+                .map(|o| requests.answered.with_label_values(&[site, o.label()])),
             bytes: Source::ALL.map(|s| requests.sent_bytes.with_label_values(&[site, s.label()])),
             first_byte: FirstByteCounts::default(),
             reported: Mutex::default(),
@@ -431,7 +432,7 @@ impl Metrics {
     }
 
     /// Records the time until the response headers were ready.
-    pub fn observe_duration(&self, outcome: Outcome, duration: Duration) {
+    pub fn observe_duration(&self, outcome: RequestOutcome, duration: Duration) {
         self.duration[outcome as usize].observe(duration.as_secs_f64());
     }
 
@@ -585,7 +586,7 @@ impl Metrics {
 
 impl SiteMetrics {
     /// Counts a finished request. `first_byte_time` is the time until the response headers were ready.
-    pub fn request(&self, outcome: Outcome, status: StatusCode, first_byte_time: Duration) {
+    pub fn request(&self, outcome: RequestOutcome, status: StatusCode, first_byte_time: Duration) {
         self.requests[outcome as usize].inc();
         self.first_byte.count(status, first_byte_time);
     }
@@ -713,9 +714,9 @@ mod tests {
     fn every_documented_metric_is_exported_once_used() {
         let metrics = Metrics::new();
         let site = metrics.site("a");
-        site.request(Outcome::Hit, StatusCode::OK, Duration::ZERO);
+        site.request(RequestOutcome::Hit, StatusCode::OK, Duration::ZERO);
         metrics.site("a").bytes(Source::Memory, 5);
-        metrics.observe_duration(Outcome::Hit, Duration::from_millis(1));
+        metrics.observe_duration(RequestOutcome::Hit, Duration::from_millis(1));
         metrics.peer_result(&"edge-2".parse().unwrap(), "ok");
         metrics.tier(
             "memory",

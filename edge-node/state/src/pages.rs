@@ -17,7 +17,7 @@ use std::{
 };
 
 use cache::{entry::Head, key};
-use cluster::{object::key::Key, purge::Verdict};
+use cluster::{object::key::Key, purge::PurgeEffect};
 use http::HeaderMap;
 use quick_cache::{Weighter, unsync::Cache};
 use runtime::{forwarded::HeaderSource, sync::locked, token_bucket::TokenBucket};
@@ -365,7 +365,7 @@ impl Pages {
     }
 
     fn is_valid(&self, url: PurgeSubject<'_>, list: &FileList) -> bool {
-        self.purges.verdict(url, &HeaderMap::new(), list.as_of) == Verdict::Valid
+        self.purges.verdict(url, &HeaderMap::new(), list.as_of) == PurgeEffect::Valid
     }
 }
 

@@ -30,7 +30,7 @@ use tracing::{info, warn};
 use self::edges::{KnownEdge, KnownEdges};
 use crate::{
     handshake,
-    protocol::{Notice, Refusal, TunnelError},
+    protocol::{Notice, TunnelError, TunnelRefusal},
     service::{self, Dial, OriginConnection},
 };
 
@@ -245,13 +245,15 @@ impl Connector {
         let mut origins = self.origins.subscribe();
         let Some(origin) = allowed(&origins.borrow(), &wanted).map(str::to_owned) else {
             let allowed = self.origins.borrow().join(", ");
-            return Err(Refusal::NotAllowed.because(format!("the connector allows only {allowed}")));
+            return Err(
+                TunnelRefusal::NotAllowed.because(format!("the connector allows only {allowed}"))
+            );
         };
         let connected = within(ORIGIN_TIMEOUT, self.connect_to_origin(&origin)).await;
         let stream = connected.map_err(|error| {
             let refusal = match error.kind() {
-                io::ErrorKind::ConnectionRefused => Refusal::Refused,
-                _ => Refusal::Unreachable,
+                io::ErrorKind::ConnectionRefused => TunnelRefusal::Refused,
+                _ => TunnelRefusal::Unreachable,
             };
             refusal.because(format!(
                 "the connector runs, but cannot connect to {origin}: {error}"

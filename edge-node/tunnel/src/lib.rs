@@ -25,7 +25,7 @@ mod stream;
 mod tests;
 
 pub use self::{
-    protocol::{Edge, Refusal, TunnelError},
+    protocol::{Edge, TunnelError, TunnelRefusal},
     registry::Tunnels,
     session::Confirmation,
 };

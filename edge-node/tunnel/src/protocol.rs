@@ -1,7 +1,7 @@
 //! The messages of a session, and its pings.
 //!
 //! `CONNECT host:port` opens a stream to an origin. The response is 200 once the connector has connected, or else a
-//! [`Refusal`]. For a Unix socket, a header has the origin instead. One `POST` lasts as long as the session: its body is the edge's [`Notice`]s, one JSON line each. Its
+//! [`TunnelRefusal`]. For a Unix socket, a header has the origin instead. One `POST` lasts as long as the session: its body is the edge's [`Notice`]s, one JSON line each. Its
 //! response is padding, and the end of that response asks the edge to drain the session.
 
 use std::{io, pin::pin, sync::Arc, time::Duration};
@@ -59,7 +59,7 @@ pub(crate) struct Notice {
 
 /// The reason why there is no stream to an origin. The number is the status of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum TunnelRefusal {
     /// No connector is connected, and one has presented a wrong token.
     WrongToken = 401,
     /// The connector has no `--to` for the origin.
@@ -79,12 +79,12 @@ pub enum Refusal {
 #[error("{detail}")]
 pub struct TunnelError {
     /// The kind of refusal.
-    pub refusal: Refusal,
+    pub refusal: TunnelRefusal,
     /// The details, for the operator.
     pub detail: String,
 }
 
-impl Refusal {
+impl TunnelRefusal {
     pub(crate) fn because(self, detail: impl ToString) -> TunnelError {
         TunnelError {
             refusal: self,
@@ -96,7 +96,7 @@ impl Refusal {
 impl TunnelError {
     /// Returns the error of a peer that has lent a session which it no longer has.
     pub(crate) fn lost_by_peer() -> Self {
-        Refusal::NoConnector.because("the peer has lost its connector")
+        TunnelRefusal::NoConnector.because("the peer has lost its connector")
     }
 
     pub(crate) fn to_response(&self) -> Response<()> {
@@ -110,7 +110,9 @@ impl TunnelError {
     }
 
     pub(crate) fn from_response<B>(response: &Response<B>) -> Self {
-        use Refusal::{NoConnector, NotAllowed, Refused, UnknownTunnel, Unreachable, WrongToken};
+        use TunnelRefusal::{
+            NoConnector, NotAllowed, Refused, UnknownTunnel, Unreachable, WrongToken,
+        };
         let mut all = [WrongToken, NotAllowed, UnknownTunnel, Refused, NoConnector].into_iter();
         let refusal = all.find(|one| response.status() == *one as u16);
         let detail = response.headers().get(DETAIL_HEADER);

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     handshake::{Introduction, Rejection},
-    protocol::{EDGES_MAX, Edge, Notice, Refusal, TunnelError},
+    protocol::{EDGES_MAX, Edge, Notice, TunnelError, TunnelRefusal},
     service::{self, Dial},
     session::{self, Confirmation, Session},
 };
@@ -173,16 +173,20 @@ impl Tunnels {
     pub fn problem(&self, name: &str) -> Option<TunnelError> {
         let all = self.0.by_name.borrow();
         let Some(tunnel) = all.get(name) else {
-            return Some(Refusal::UnknownTunnel.because(format!("there is no tunnel {name}")));
+            return Some(
+                TunnelRefusal::UnknownTunnel.because(format!("there is no tunnel {name}")),
+            );
         };
         tunnel
             .sessions
             .is_empty()
             .then(|| match tunnel.wrong_token {
-                Some((from, at)) if at.elapsed() < WRONG_TOKEN_TTL => Refusal::WrongToken.because(
-                    format!("the connector of the tunnel {name} at {from} is rejected"),
-                ),
-                _ => Refusal::NoConnector.because(format!("the tunnel {name} is not connected")),
+                Some((from, at)) if at.elapsed() < WRONG_TOKEN_TTL => TunnelRefusal::WrongToken
+                    .because(format!(
+                        "the connector of the tunnel {name} at {from} is rejected"
+                    )),
+                _ => TunnelRefusal::NoConnector
+                    .because(format!("the tunnel {name} is not connected")),
             })
     }
 
@@ -206,7 +210,7 @@ impl Tunnels {
         .await;
         let generation = self.generation(name);
         let opened = self.open(name, origin, confirmation, |_| true).await;
-        let is_lost = matches!(&opened, Err(error) if error.refusal == Refusal::NoConnector);
+        let is_lost = matches!(&opened, Err(error) if error.refusal == TunnelRefusal::NoConnector);
         if is_lost && self.finds_next_session(name, generation).await {
             return self.open(name, origin, confirmation, |_| true).await;
         }

@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::{
     protocol::{
-        ENDS_ITSELF_HEADER, Notice, PATH_HEADER, PingResult, Refusal, TunnelError, keep_alive,
+        ENDS_ITSELF_HEADER, Notice, PATH_HEADER, PingResult, TunnelError, TunnelRefusal, keep_alive,
     },
     stream::{Reader, Writer},
 };
@@ -179,14 +179,15 @@ impl Session {
         origin: &str,
         confirmation: Confirmation,
     ) -> Result<BoxStream, TunnelError> {
-        let lost = |error| Refusal::NoConnector.because(format!("its session failed: {error}"));
+        let lost =
+            |error| TunnelRefusal::NoConnector.because(format!("its session failed: {error}"));
         let request = if is_path(origin) {
             Request::connect("socket.invalid:1").header(PATH_HEADER, origin)
         } else {
             Request::connect(origin)
         };
         let request = request.body(());
-        let request = request.map_err(|error| Refusal::Unreachable.because(error))?;
+        let request = request.map_err(|error| TunnelRefusal::Unreachable.because(error))?;
         let guard = self.streams.clone();
         let windows = self.windows.clone();
         let sent = self.sender.clone().send_request(request, false);

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    Confirmation, Refusal, Tunnels,
+    Confirmation, TunnelRefusal, Tunnels,
     handshake::{self, Introduction},
     service::{self, Dial},
 };
@@ -53,7 +53,7 @@ async fn connect(tunnels: &Tunnels, token: &TunnelToken) -> mpsc::Receiver<Duple
         let (near, far) = duplex(64 << 10);
         let sent = accept
             .try_send(far)
-            .map_err(|_| Refusal::Refused.because("closed"));
+            .map_err(|_| TunnelRefusal::Refused.because("closed"));
         async move { sent.map(|()| (Box::new(near) as BoxStream).into()) }.boxed()
     });
     let stream = introduce(tunnels, token, BINDING).await.unwrap();
@@ -67,7 +67,7 @@ async fn connect(tunnels: &Tunnels, token: &TunnelToken) -> mpsc::Receiver<Duple
     accepted
 }
 
-async fn dial(tunnels: &Tunnels) -> Result<BoxStream, Refusal> {
+async fn dial(tunnels: &Tunnels) -> Result<BoxStream, TunnelRefusal> {
     let dialled = tunnels.dial("home", "localhost:80", Confirmation::Required);
     dialled.await.map_err(|error| error.refusal)
 }
@@ -121,7 +121,7 @@ async fn both_ends_detect_silence_within_ten_seconds() {
     let _silent = introduce(&tunnels, &token, BINDING).await.unwrap();
     assert_eq!(tunnels.connected(), ["home"]);
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::NoConnector));
+    assert_eq!(dial(&tunnels).await.err(), Some(TunnelRefusal::NoConnector));
 
     let (near, mut silent) = duplex(64 << 10);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -195,7 +195,7 @@ async fn connectors_share_the_load_and_one_without_an_origin_is_skipped() {
         open.push(dial(&tunnels).await.unwrap());
     }
     origins[1].close();
-    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::Refused));
+    assert_eq!(dial(&tunnels).await.err(), Some(TunnelRefusal::Refused));
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,7 +210,7 @@ async fn a_proof_holds_only_for_its_secret_and_its_connection() {
         let error = introduce(&tunnels, token, binding).await.err().unwrap();
         assert!(error.to_string().contains("rejects the token"), "{error}");
     }
-    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::WrongToken));
+    assert_eq!(dial(&tunnels).await.err(), Some(TunnelRefusal::WrongToken));
 
     // A server that accepts every connector does not get to reach the origin.
     let (near, far) = duplex(1 << 10);
@@ -280,7 +280,10 @@ async fn a_request_waits_briefly_for_another_peer_when_its_lender_fails() {
     }
 
     lending.abort();
-    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::NoConnector));
+    assert_eq!(dial(&tunnels).await.err(), Some(TunnelRefusal::NoConnector));
     let later = dial(&tunnels).now_or_never();
-    assert_eq!(later.map(Result::err), Some(Some(Refusal::NoConnector)));
+    assert_eq!(
+        later.map(Result::err),
+        Some(Some(TunnelRefusal::NoConnector))
+    );
 }

@@ -10,7 +10,7 @@ pub trait Events: Send + Sync + 'static {
     fn origin_bytes(&self, site: &str, origin: &str, bytes: u64);
     /// Counts the result of a peer request: `hit`, `abandoned`, or a
     /// [`PeerError::label`](crate::peers::PeerError::label). For a shield: `filled`, `same`, or a
-    /// [`Refusal::label`](crate::shield::protocol::Refusal::label).
+    /// [`ShieldRefusal::label`](crate::shield::protocol::ShieldRefusal::label).
     fn peer_result(&self, peer: &NodeId, result: &'static str);
     /// Counts a miss at a peer whose digest lists the object.
     fn digest_false_hit(&self, peer: &NodeId);

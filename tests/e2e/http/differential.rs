@@ -160,7 +160,7 @@ async fn check_scenarios(first: u64, count: u64, layout: Layout) {
 }
 
 /// The result of one run.
-struct Outcome {
+struct RunResult {
     requests: usize,
     origin_requests: usize,
     failures: BTreeMap<Class, Failure>,
@@ -174,7 +174,7 @@ struct Failure {
     description: String,
 }
 
-async fn check(testbed: Arc<Testbed>, scenario: Arc<Scenario>, route: Route) -> Outcome {
+async fn check(testbed: Arc<Testbed>, scenario: Arc<Scenario>, route: Route) -> RunResult {
     let history = testbed.run(&scenario, route).await;
     let mut failures = BTreeMap::new();
     for violation in oracle::violations(scenario.site, &scenario.application, &history) {
@@ -187,7 +187,7 @@ async fn check(testbed: Arc<Testbed>, scenario: Arc<Scenario>, route: Route) -> 
             ),
         });
     }
-    Outcome {
+    RunResult {
         requests: history.visits.len(),
         origin_requests: history.exchanges.len(),
         failures,

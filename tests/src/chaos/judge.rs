@@ -98,7 +98,7 @@ impl std::ops::AddAssign for ExpectedCounts {
 
 /// The verdict on one exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ExchangeVerdict {
     /// Correct. The time to first byte is included in the statistics.
     Good,
     /// A fault explains the error or the delay.
@@ -166,7 +166,7 @@ impl Judge {
     }
 
     /// Judges an exchange, and records what it shows about the edge's cache.
-    pub fn record(&mut self, exchange: &Exchange) -> Verdict {
+    pub fn record(&mut self, exchange: &Exchange) -> ExchangeVerdict {
         let verdict = self.judge(exchange);
         let edge = exchange.edge;
         let object = exchange.request.object;
@@ -184,21 +184,23 @@ impl Judge {
         verdict
     }
 
-    fn judge(&self, exchange: &Exchange) -> Verdict {
+    fn judge(&self, exchange: &Exchange) -> ExchangeVerdict {
         match &exchange.outcome {
             ExchangeOutcome::Correct {
                 version,
                 outdated_since,
                 by,
             } => self.judge_correct(exchange, *version, *outdated_since, *by),
-            ExchangeOutcome::Wrong(what) => Verdict::Finding(what.clone()),
-            _ if self.is_excused(exchange) => Verdict::Excused,
+            ExchangeOutcome::Wrong(what) => ExchangeVerdict::Finding(what.clone()),
+            _ if self.is_excused(exchange) => ExchangeVerdict::Excused,
             ExchangeOutcome::Error(status, why) => {
-                Verdict::Finding(format!("status {status}: {why}"))
+                ExchangeVerdict::Finding(format!("status {status}: {why}"))
             }
-            ExchangeOutcome::NoResponse(why) => Verdict::Finding(format!("no answer: {why}")),
+            ExchangeOutcome::NoResponse(why) => {
+                ExchangeVerdict::Finding(format!("no answer: {why}"))
+            }
             ExchangeOutcome::Truncated(version, why) => {
-                Verdict::Finding(format!("the body of version {version} broke off: {why}"))
+                ExchangeVerdict::Finding(format!("the body of version {version} broke off: {why}"))
             }
         }
     }
@@ -209,7 +211,7 @@ impl Judge {
         version: u64,
         outdated_since: Option<Duration>,
         by: ServedFrom,
-    ) -> Verdict {
+    ) -> ExchangeVerdict {
         let object = exchange.request.object;
         let floors = self.floors[exchange.edge]
             .get(&object)
@@ -219,7 +221,7 @@ impl Judge {
         if let Some(floor) = binding.max_by_key(|floor| floor.version)
             && version < floor.version
         {
-            return Verdict::Finding(format!(
+            return ExchangeVerdict::Finding(format!(
                 "version {version}, which a purge has forbidden since {:.1} s; {} is the oldest that \
                  may be served",
                 floor.after.as_secs_f64(),
@@ -231,14 +233,14 @@ impl Judge {
             fault => fault.stops(exchange.edge),
         });
         if is_disturbed {
-            return Verdict::Excused;
+            return ExchangeVerdict::Excused;
         }
         let age = outdated_since.map(|since| exchange.begun.saturating_sub(since));
         if age.is_some_and(|age| age > object.usable() + LIFETIME_TOLERANCE) {
             return match by {
                 // The edge timed out waiting for the origin, which can happen on a busy machine.
-                ServedFrom::Failure => Verdict::Slow,
-                ServedFrom::Hit | ServedFrom::Fetch => Verdict::Finding(format!(
+                ServedFrom::Failure => ExchangeVerdict::Slow,
+                ServedFrom::Hit | ServedFrom::Fetch => ExchangeVerdict::Finding(format!(
                     "version {version}, outdated for {:.1} s, of which {} s are allowed",
                     age.unwrap_or_default().as_secs_f64(),
                     object.usable().as_secs()
@@ -246,8 +248,8 @@ impl Judge {
             };
         }
         match exchange.first_byte {
-            Some(took) if took > SLOW => Verdict::Slow,
-            _ => Verdict::Good,
+            Some(took) if took > SLOW => ExchangeVerdict::Slow,
+            _ => ExchangeVerdict::Good,
         }
     }
 
@@ -411,8 +413,8 @@ mod tests {
         }
     }
 
-    fn is_finding(verdict: &Verdict) -> bool {
-        matches!(verdict, Verdict::Finding(_))
+    fn is_finding(verdict: &ExchangeVerdict) -> bool {
+        matches!(verdict, ExchangeVerdict::Finding(_))
     }
 
     #[test]
@@ -428,7 +430,7 @@ mod tests {
         assert_eq!(verdicts.iter().filter(|v| is_finding(v)).count(), 1);
         assert_eq!(
             judge.record(&exchange(1, right(4, None, ServedFrom::Hit))),
-            Verdict::Good
+            ExchangeVerdict::Good
         );
         let mut later = exchange(2, old());
         later.begun = s(50);
@@ -447,7 +449,7 @@ mod tests {
         judge.purged(1, Object(1), s(40), 4);
         let now = |version| exchange(1, right(version, Some(s(15)), ServedFrom::Hit));
         assert!(is_finding(&judge.record(&now(2))));
-        assert_eq!(judge.record(&now(3)), Verdict::Good);
+        assert_eq!(judge.record(&now(3)), ExchangeVerdict::Good);
     }
 
     #[test]
@@ -495,7 +497,11 @@ mod tests {
         ] {
             let verdict = by(fault, ended, outcome.clone());
             let description = format!("{fault}, {ended:?}, {outcome:?}: {verdict:?}");
-            assert_eq!(verdict == Verdict::Excused, excused, "{description}");
+            assert_eq!(
+                verdict == ExchangeVerdict::Excused,
+                excused,
+                "{description}"
+            );
             assert_eq!(is_finding(&verdict), !excused, "{description}");
         }
     }
@@ -510,26 +516,35 @@ mod tests {
         before.ended = s(15);
         judge.record(&before);
         assert!(is_finding(&judge.record(&error(1))));
-        assert_eq!(judge.record(&error(2)), Verdict::Excused);
+        assert_eq!(judge.record(&error(2)), ExchangeVerdict::Excused);
         // The object has changed since, so a POST or a purge has removed the copy.
         let mut changed = error(1);
         changed.newest = 6;
-        assert_eq!(judge.record(&changed), Verdict::Excused);
+        assert_eq!(judge.record(&changed), ExchangeVerdict::Excused);
         // The edge has been killed since.
         judge.fault_started(Fault::EdgeKilled(1), s(16));
         judge.fault_ended(Fault::EdgeKilled(1), s(17));
-        assert_eq!(judge.record(&error(1)), Verdict::Excused);
+        assert_eq!(judge.record(&error(1)), ExchangeVerdict::Excused);
     }
 
     #[test]
     fn a_response_may_slightly_exceed_its_lifetime() {
         let mut judge = Judge::default();
         let old = |since, by| exchange(1, right(4, Some(s(since)), by));
-        assert_eq!(judge.record(&old(10, ServedFrom::Hit)), Verdict::Good);
+        assert_eq!(
+            judge.record(&old(10, ServedFrom::Hit)),
+            ExchangeVerdict::Good
+        );
         assert!(is_finding(&judge.record(&old(7, ServedFrom::Hit))));
-        assert_eq!(judge.record(&old(7, ServedFrom::Failure)), Verdict::Slow);
+        assert_eq!(
+            judge.record(&old(7, ServedFrom::Failure)),
+            ExchangeVerdict::Slow
+        );
         judge.fault_started(Fault::OriginFails(OriginFault::Hangs), s(8));
-        assert_eq!(judge.record(&old(7, ServedFrom::Failure)), Verdict::Excused);
+        assert_eq!(
+            judge.record(&old(7, ServedFrom::Failure)),
+            ExchangeVerdict::Excused
+        );
     }
 
     #[test]
@@ -537,11 +552,11 @@ mod tests {
         let mut late = exchange(1, right(5, None, ServedFrom::Fetch));
         late.first_byte = Some(s(2));
         let mut judge = Judge::default();
-        assert_eq!(judge.record(&late), Verdict::Slow);
+        assert_eq!(judge.record(&late), ExchangeVerdict::Slow);
         judge.fault_started(Fault::EdgeFrozen(2), s(15));
-        assert_eq!(judge.record(&late), Verdict::Slow);
+        assert_eq!(judge.record(&late), ExchangeVerdict::Slow);
         judge.fault_started(Fault::EdgeFrozen(1), s(15));
-        assert_eq!(judge.record(&late), Verdict::Excused);
+        assert_eq!(judge.record(&late), ExchangeVerdict::Excused);
         assert!(
             judge
                 .describe_faults(s(16), s(17))

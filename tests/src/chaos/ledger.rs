@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use super::{
-    judge::{Exchange, ExchangeOutcome, ExpectedCounts, Judge, Verdict},
+    judge::{Exchange, ExchangeOutcome, ExchangeVerdict, ExpectedCounts, Judge},
     schedule::EDGES,
 };
 
@@ -63,15 +63,15 @@ impl Ledger {
         tally.failures += u64::from(!matches!(exchange.outcome, ExchangeOutcome::Correct { .. }));
         let minute = self.minute(exchange.begun);
         minute.requests += 1;
-        if matches!(verdict, Verdict::Good | Verdict::Slow) {
+        if matches!(verdict, ExchangeVerdict::Good | ExchangeVerdict::Slow) {
             let ms = exchange.first_byte.unwrap_or_default().as_millis();
             minute.first_ms.push(u32::try_from(ms).unwrap_or(u32::MAX));
         }
         match verdict {
-            Verdict::Good => {}
-            Verdict::Excused => minute.excused += 1,
-            Verdict::Slow => minute.slow += 1,
-            Verdict::Finding(what) => {
+            ExchangeVerdict::Good => {}
+            ExchangeVerdict::Excused => minute.excused += 1,
+            ExchangeVerdict::Slow => minute.slow += 1,
+            ExchangeVerdict::Finding(what) => {
                 let what = format!("{}: {what}", exchange.describe());
                 self.add_finding(exchange.begun, exchange.ended, &what);
             }

@@ -42,7 +42,7 @@ pub struct Options {
 
 /// The result of a chaos run.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct ChaosResult {
     /// A table per minute, and a summary.
     pub report: String,
     /// Whether the run passed.
@@ -54,7 +54,7 @@ pub struct Outcome {
 /// # Errors
 ///
 /// Fails if the cluster does not start. Later failures are part of the verdict.
-pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<Outcome> {
+pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<ChaosResult> {
     let logs = tempfile::Builder::new().prefix("cdn-chaos-").tempdir()?;
     let steps = schedule(options.seed, options.length, options.has_tunnel);
     let mut stage = Stage::new(logs.path(), options.has_tunnel).await?;
@@ -138,7 +138,7 @@ fn start_visitors(
 }
 
 /// Builds the report and decides whether the run passed.
-fn verdict(options: &Options, scene: &Scene, notes: &[&str]) -> Outcome {
+fn verdict(options: &Options, scene: &Scene, notes: &[&str]) -> ChaosResult {
     let ledger = scene.ledger();
     let findings = ledger.findings();
     let slow = ledger.slow_share();
@@ -159,5 +159,5 @@ fn verdict(options: &Options, scene: &Scene, notes: &[&str]) -> Outcome {
         options.per_s,
         if options.has_tunnel { " --tunnel" } else { "" },
     );
-    Outcome { report, is_good }
+    ChaosResult { report, is_good }
 }

@@ -19,7 +19,7 @@ pub enum Source {
 
 /// The counters and times of a run.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct PlanetResult {
     /// How objects were found.
     pub strategy: Strategy,
     /// Number of nodes.
@@ -48,7 +48,7 @@ pub struct Outcome {
     last_ms: Vec<f32>,
 }
 
-impl Outcome {
+impl PlanetResult {
     pub(super) fn new(strategy: Strategy, nodes: usize) -> Self {
         Self {
             strategy,

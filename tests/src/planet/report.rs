@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use super::outcome::{Outcome, Source};
+use super::outcome::{PlanetResult, Source};
 
 /// The table, in Markdown, of runs in whatever order.
-pub fn table(outcomes: &[Outcome]) -> String {
+pub fn table(outcomes: &[PlanetResult]) -> String {
     let mut text = String::from(
         "| nodes | objects found by | first byte, ms: mean | p50 | p95 | p99 | p99.9 | last byte, ms: mean | p99 | origin requests per object | bytes from store / peer / home / origin, % | busiest sender / mean | digests per node: kB/s (most) | MB (most) | false hits, misses | timeouts |\n",
     );

@@ -26,7 +26,7 @@ use upstream::{
 use super::{
     demand::Demand,
     edge::{Edge, FetchId, State},
-    outcome::{Outcome, Source},
+    outcome::{PlanetResult, Source},
     plan::{Plan, Strategy},
     world::{World, noisy},
 };
@@ -159,7 +159,7 @@ struct Run {
     ring: Vec<(u64, usize)>,
     /// The digest last pulled of each node.
     digests: Vec<Arc<Digest>>,
-    outcome: Outcome,
+    outcome: PlanetResult,
 }
 
 /// Runs `plan` to its end.
@@ -167,7 +167,7 @@ struct Run {
 /// # Errors
 ///
 /// Fails if the plan's trace is invalid.
-pub fn run(plan: Plan) -> Result<Outcome> {
+pub fn run(plan: Plan) -> Result<PlanetResult> {
     let mut places = SmallRng::seed_from_u64(plan.seed);
     let world = World::new(plan.nodes, plan.slow, &mut places);
     let regions = world.matrix.sites.iter().map(|site| site.region);
@@ -198,7 +198,7 @@ pub fn run(plan: Plan) -> Result<Outcome> {
         regions: BTreeMap::new(),
         near_origin: Vec::new(),
         ring: Vec::new(),
-        outcome: Outcome::new(plan.strategy, plan.nodes),
+        outcome: PlanetResult::new(plan.strategy, plan.nodes),
         edges,
         plan,
         world,
@@ -235,7 +235,7 @@ impl Run {
         self.at(self.begin_ms(), Event::Request);
     }
 
-    fn end(mut self) -> Outcome {
+    fn end(mut self) -> PlanetResult {
         self.outcome.objects = self.wanted.len();
         self.outcome.sent_bytes = self.edges.iter().map(|edge| edge.sent_bytes).collect();
         let memory = |edge: &Edge| {

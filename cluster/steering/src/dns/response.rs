@@ -52,7 +52,7 @@ pub enum Transport {
 
 /// The result of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum DnsOutcome {
     /// The response has records.
     Answered,
     /// The name has no records of this type.
@@ -71,7 +71,7 @@ pub enum Outcome {
     Dropped,
 }
 
-impl Outcome {
+impl DnsOutcome {
     /// All outcomes in order, as values of a metric label.
     pub const LABELS: [&str; 8] = [
         "answered",
@@ -102,13 +102,13 @@ pub fn respond(
     from: IpAddr,
     transport: Transport,
     response: &mut Vec<u8>,
-) -> Outcome {
+) -> DnsOutcome {
     response.clear();
     let Some(message) = Message::from_octets(message)
         .ok()
         .filter(|message| !message.header().qr())
     else {
-        return Outcome::Dropped;
+        return DnsOutcome::Dropped;
     };
     let mut query = Query::default();
     let found = query
@@ -120,7 +120,7 @@ pub fn respond(
     };
     if transport == Transport::UdpOverLimit {
         write(response, true);
-        return Outcome::Limited;
+        return DnsOutcome::Limited;
     }
     write(response, false);
     let bytes_max = match (transport, query.edns) {
@@ -130,14 +130,14 @@ pub fn respond(
     };
     if response.len() > usize::from(bytes_max) {
         write(response, true);
-        return Outcome::Truncated;
+        return DnsOutcome::Truncated;
     }
     match found {
-        Ok(answer) if matches!(answer.found, Lookup::Empty | Lookup::Missing) => Outcome::Empty,
-        Ok(_) => Outcome::Answered,
-        Err(OptRcode::REFUSED) => Outcome::Refused,
-        Err(OptRcode::SERVFAIL) => Outcome::NotReady,
-        Err(_) => Outcome::Invalid,
+        Ok(answer) if matches!(answer.found, Lookup::Empty | Lookup::Missing) => DnsOutcome::Empty,
+        Ok(_) => DnsOutcome::Answered,
+        Err(OptRcode::REFUSED) => DnsOutcome::Refused,
+        Err(OptRcode::SERVFAIL) => DnsOutcome::NotReady,
+        Err(_) => DnsOutcome::Invalid,
     }
 }
 

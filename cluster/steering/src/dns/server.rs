@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     batch::{self, QUERY_BYTES_MAX},
     rate_limit::RateLimit,
-    response::{Authority, Outcome, Transport, respond},
+    response::{Authority, DnsOutcome, Transport, respond},
 };
 
 /// Interval at which an idle UDP thread checks whether the server has stopped.
@@ -45,8 +45,8 @@ pub struct NameServer {
     /// The data that queries read. Until it is set, they get SERVFAIL.
     pub authority: ArcSwapOption<Authority>,
     limit: ResponseLimit,
-    /// The number of queries, by [`Outcome`].
-    counts: [AtomicU64; Outcome::LABELS.len()],
+    /// The number of queries, by [`DnsOutcome`].
+    counts: [AtomicU64; DnsOutcome::LABELS.len()],
 }
 
 /// The UDP and TCP sockets of one address.
@@ -86,9 +86,14 @@ impl NameServer {
         }
     }
 
-    /// Returns the number of queries so far, by the label of their [`Outcome`].
-    pub fn counts(&self) -> [(&'static str, u64); Outcome::LABELS.len()] {
-        std::array::from_fn(|at| (Outcome::LABELS[at], self.counts[at].load(Ordering::Relaxed)))
+    /// Returns the number of queries so far, by the label of their [`DnsOutcome`].
+    pub fn counts(&self) -> [(&'static str, u64); DnsOutcome::LABELS.len()] {
+        std::array::from_fn(|at| {
+            (
+                DnsOutcome::LABELS[at],
+                self.counts[at].load(Ordering::Relaxed),
+            )
+        })
     }
 
     /// Responds to queries until the future is dropped.
@@ -129,7 +134,7 @@ impl NameServer {
                 None => Some(Transport::Udp),
             };
             if transport.is_none() {
-                self.count(Outcome::Limited);
+                self.count(DnsOutcome::Limited);
             }
             transport.is_some_and(|transport| self.respond(query, from, transport, response))
         });
@@ -181,7 +186,7 @@ impl NameServer {
         !response.is_empty()
     }
 
-    fn count(&self, outcome: Outcome) {
+    fn count(&self, outcome: DnsOutcome) {
         self.counts[outcome as usize].fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -6,7 +6,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{
     records::Records,
-    response::{Authority, Outcome, Transport, respond},
+    response::{Authority, DnsOutcome, Transport, respond},
 };
 use crate::table::{
     Inputs, Table,
@@ -55,7 +55,7 @@ fn query(name: &str, rtype: Rtype, opts: &[&[u8]]) -> Vec<u8> {
     query
 }
 
-fn ask(authority: Option<&Authority>, query: &[u8], transport: Transport) -> (Outcome, Vec<u8>) {
+fn ask(authority: Option<&Authority>, query: &[u8], transport: Transport) -> (DnsOutcome, Vec<u8>) {
     let mut response = Vec::new();
     (
         respond(
@@ -73,15 +73,15 @@ fn ask(authority: Option<&Authority>, query: &[u8], transport: Transport) -> (Ou
 fn only_the_apex_and_the_hosts_of_sites_have_addresses() {
     let authority = authority(0);
     for (name, expected) in [
-        ("cdn.test", Outcome::Answered),
-        ("A.b.CDN.test", Outcome::Answered),
-        ("x.y.w.cdn.test", Outcome::Answered),
-        ("b.cdn.test", Outcome::Empty),
-        ("w.cdn.test", Outcome::Empty),
-        ("_acme-challenge.w.cdn.test", Outcome::Empty),
-        ("www.test", Outcome::Refused),
-        ("xcdn.test", Outcome::Refused),
-        ("x\u{3}cdn.test", Outcome::Refused),
+        ("cdn.test", DnsOutcome::Answered),
+        ("A.b.CDN.test", DnsOutcome::Answered),
+        ("x.y.w.cdn.test", DnsOutcome::Answered),
+        ("b.cdn.test", DnsOutcome::Empty),
+        ("w.cdn.test", DnsOutcome::Empty),
+        ("_acme-challenge.w.cdn.test", DnsOutcome::Empty),
+        ("www.test", DnsOutcome::Refused),
+        ("xcdn.test", DnsOutcome::Refused),
+        ("x\u{3}cdn.test", DnsOutcome::Refused),
     ] {
         assert_eq!(
             ask(
@@ -96,7 +96,7 @@ fn only_the_apex_and_the_hosts_of_sites_have_addresses() {
     }
     assert_eq!(
         ask(None, &query("cdn.test", Rtype::TXT, &[]), Transport::Udp).0,
-        Outcome::NotReady
+        DnsOutcome::NotReady
     );
 }
 
@@ -241,11 +241,11 @@ proptest! {
         changes.into_iter().for_each(|(at, byte)| query[at] = byte);
         query.truncate(length);
         let (outcome, response) = ask(Some(&authority), &query, Transport::Udp);
-        prop_assert_eq!(outcome == Outcome::Dropped, query.len() < 12 || query[2] >= 128);
-        if outcome != Outcome::Dropped {
+        prop_assert_eq!(outcome == DnsOutcome::Dropped, query.len() < 12 || query[2] >= 128);
+        if outcome != DnsOutcome::Dropped {
             prop_assert_eq!(&response[..2], &query[..2]);
             prop_assert!(Message::from_slice(&response).unwrap().iter().all(|record| record.is_ok()));
-            prop_assert_eq!(ask(Some(&authority), &response, Transport::Udp).0, Outcome::Dropped);
+            prop_assert_eq!(ask(Some(&authority), &response, Transport::Udp).0, DnsOutcome::Dropped);
         }
     }
 }

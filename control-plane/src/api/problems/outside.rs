@@ -17,7 +17,7 @@ use crate::{
     api::App,
     doctor::{
         NameCache, Trigger,
-        visits::{Client, Outcome, Rounds, Targets, Visit, visited_name},
+        visits::{Client, Rounds, Targets, Visit, VisitResult, visited_name},
     },
     nodes::topology::reachable_hosts,
 };
@@ -31,7 +31,7 @@ pub(super) async fn check(
     names: &mut NameCache,
     rounds: &mut Rounds,
     trigger: Trigger,
-) -> (Addresses, Vec<Outcome>) {
+) -> (Addresses, Vec<VisitResult>) {
     let snapshot = app.sites.snapshot();
     let topology = app.topology();
     let sites = snapshot.map().sites();

@@ -14,7 +14,7 @@ use super::Finding;
 use crate::doctor::{
     Facts, Severity,
     format::list,
-    visits::{Fault, Outcome, Visit, is_public_address},
+    visits::{Fault, Visit, VisitResult, is_public_address},
 };
 
 /// Maximum number of addresses or hosts named in one message.
@@ -44,7 +44,7 @@ pub(super) fn foreign_addresses(facts: &Facts) -> Vec<Finding> {
     };
     let mut first_hosts = BTreeMap::new();
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for outcome @ Outcome { visit, fault } in &facts.visits {
+    for outcome @ VisitResult { visit, fault } in &facts.visits {
         // The addresses of a load balancer are unknown, so only a visit can tell.
         let is_balanced = || served(&visit.host).is_some_and(|one| one.visit.node.is_none());
         let is_unknown = *fault == Some(Fault::NoRoute) && (visit.node.is_some() || is_balanced());
@@ -53,7 +53,7 @@ pub(super) fn foreign_addresses(facts: &Facts) -> Vec<Finding> {
             groups.entry(host).or_default().push(outcome);
         }
     }
-    let finding = |(host, group): (&String, Vec<&Outcome>)| {
+    let finding = |(host, group): (&String, Vec<&VisitResult>)| {
         // Until a host moves to the edges, its old server serves all its visitors.
         let kinds = group.iter().map(|one| match one.fault {
             Some(Fault::NoRoute) => Severity::Warn,
@@ -81,7 +81,7 @@ pub(super) fn failed_visits(facts: &Facts) -> Vec<Finding> {
     let ours = own_addresses(facts);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     // Edges that keep the certificates of a lost store are reported as such.
-    let is_kept = |one: &&Outcome| {
+    let is_kept = |one: &&VisitResult| {
         one.fault == Some(Fault::Tls(HandshakeFailure::UnknownIssuer))
             && facts.edges_with_lost_state().next().is_some()
     };
@@ -170,7 +170,7 @@ fn edge_of(visit: &Visit) -> Option<&NodeId> {
     (node.role == Role::Edge).then_some(&node.id)
 }
 
-fn hosts(group: &[&Outcome]) -> String {
+fn hosts(group: &[&VisitResult]) -> String {
     let hosts = BTreeSet::from_iter(group.iter().map(|one| &one.visit.host));
     list(hosts, SHOWN_MAX)
 }
@@ -201,14 +201,14 @@ mod tests {
     };
 
     /// Returns the outcome of a visit. The addresses that end in 1 belong to `edge-1`.
-    fn outcome((host, address, port, fault): (&str, &str, u16, Option<Fault>)) -> Outcome {
+    fn outcome((host, address, port, fault): (&str, &str, u16, Option<Fault>)) -> VisitResult {
         let edge = Arc::new(NodeInfo::new("edge-1".parse().unwrap(), Role::Edge));
         let node = address.ends_with('1').then_some(edge);
         let visit = Visit {
             node,
             ..Visit::to(host, address, port)
         };
-        Outcome { visit, fault }
+        VisitResult { visit, fault }
     }
 
     #[test]

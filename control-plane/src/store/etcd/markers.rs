@@ -50,7 +50,7 @@ pub(super) struct MarkerGuard<'a> {
 
 /// The outcome of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum MarkedCommit {
     /// The change was applied at this revision.
     Applied(u64),
     /// One of the change's conditions does not hold.
@@ -124,23 +124,23 @@ impl MarkerGuard<'_> {
     }
 
     /// Interprets the response to a transaction that [`MarkerGuard::once`] built with `marker`.
-    pub(super) fn outcome(&mut self, response: &TxnResponse, marker: &str) -> Outcome {
+    pub(super) fn outcome(&mut self, response: &TxnResponse, marker: &str) -> MarkedCommit {
         if response.succeeded {
             self.key.last = response.header.revision;
-            return Outcome::Applied(response.header.revision);
+            return MarkedCommit::Applied(response.header.revision);
         }
         let found = response.found();
         let written_at = found.map_or(0, |found| found.mod_revision);
         if found.is_some_and(|found| found.value == marker.as_bytes()) {
             // Another copy of this change was applied first.
             self.key.last = written_at;
-            return Outcome::Applied(written_at);
+            return MarkedCommit::Applied(written_at);
         }
         if written_at == self.key.last {
-            return Outcome::Conflict;
+            return MarkedCommit::Conflict;
         }
         self.key.last = written_at;
-        Outcome::Retry
+        MarkedCommit::Retry
     }
 }
 
@@ -174,26 +174,26 @@ mod tests {
         // The marker key was written by an earlier run of this process, possibly by a request that arrived late.
         assert_eq!(
             guard.outcome(&done(false, 6, Some(("old", 5))), &marker),
-            Outcome::Retry
+            MarkedCommit::Retry
         );
         assert_eq!(
             guard.outcome(&done(false, 6, Some(("old", 5))), &marker),
-            Outcome::Conflict
+            MarkedCommit::Conflict
         );
         assert_eq!(
             guard.outcome(&done(true, 7, None), &marker),
-            Outcome::Applied(7)
+            MarkedCommit::Applied(7)
         );
         // A duplicate of an applied change returns the revision at which the first copy was applied.
         assert_eq!(
             guard.outcome(&done(false, 9, Some((&marker, 7))), &marker),
-            Outcome::Applied(7)
+            MarkedCommit::Applied(7)
         );
         let other = guard.new_marker();
         assert_ne!(marker, other);
         assert_eq!(
             guard.outcome(&done(false, 9, Some((&marker, 7))), &other),
-            Outcome::Conflict
+            MarkedCommit::Conflict
         );
         // A reserved marker key is not given to another change.
         let second = keys.reserve().await;

@@ -144,7 +144,7 @@ impl State {
 
 /// The result of an [`Attempt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum JoinResult {
     Admitted,
     /// The machine was already admitted, and is retrying, for example after a lost response.
     AlreadyAdmitted,
@@ -199,28 +199,28 @@ impl Invitation {
     }
 
     /// Decides and records an attempt to join.
-    pub(crate) fn record_attempt(&mut self, attempt: Attempt) -> Outcome {
+    pub(crate) fn record_attempt(&mut self, attempt: Attempt) -> JoinResult {
         let now_ms = attempt.at;
         let is_known = self.admitted.iter().any(|one| one.key == attempt.key);
         let is_unexpired = self.withdrawn.is_none() && self.expires_at > now_ms;
         if is_known && is_unexpired {
-            return Outcome::AlreadyAdmitted;
+            return JoinResult::AlreadyAdmitted;
         }
         let state = self.state(now_ms);
         if state != State::Open {
             if self.refused.len() >= REFUSED_MAX {
-                return Outcome::RefusedUnrecorded(state);
+                return JoinResult::RefusedUnrecorded(state);
             }
             self.refused.push(attempt);
-            return Outcome::Refused(state);
+            return JoinResult::Refused(state);
         }
         let is_new = |one: &&Attempt| one.at.saturating_add(NAME_RESERVED_MS) > now_ms;
         let mut others = self.admitted.iter().filter(is_new);
         if others.any(|one| one.node == attempt.node) {
-            return Outcome::NameTaken;
+            return JoinResult::NameTaken;
         }
         self.admitted.push(attempt);
-        Outcome::Admitted
+        JoinResult::Admitted
     }
 
     /// Explains to the operator why the invitation is no longer valid, and what to do.
@@ -301,31 +301,37 @@ mod tests {
     fn an_invitation_admits_only_its_number_of_uses() {
         let mut one = invitation(2);
         let first = attempt("a", 0);
-        assert_eq!(one.record_attempt(first.clone()), Outcome::Admitted);
+        assert_eq!(one.record_attempt(first.clone()), JoinResult::Admitted);
         // A second machine with the same host name is refused.
-        assert_eq!(one.record_attempt(attempt("a", 5_000)), Outcome::NameTaken);
-        assert_eq!(one.record_attempt(attempt("b", 5_000)), Outcome::Admitted);
+        assert_eq!(
+            one.record_attempt(attempt("a", 5_000)),
+            JoinResult::NameTaken
+        );
+        assert_eq!(
+            one.record_attempt(attempt("b", 5_000)),
+            JoinResult::Admitted
+        );
         assert_eq!(one.state(NOW), State::Used);
         assert_eq!(
             one.record_attempt(attempt("c", 6_000)),
-            Outcome::Refused(State::Used)
+            JoinResult::Refused(State::Used)
         );
         // The same machine may retry after a lost response or a restart.
         let again = Attempt {
             at: NOW + 3_599_999,
             ..first.clone()
         };
-        assert_eq!(one.record_attempt(again), Outcome::AlreadyAdmitted);
+        assert_eq!(one.record_attempt(again), JoinResult::AlreadyAdmitted);
         let late = Attempt {
             at: NOW + 3_600_000,
             ..first
         };
-        assert_eq!(one.record_attempt(late), Outcome::Refused(State::Used));
+        assert_eq!(one.record_attempt(late), JoinResult::Refused(State::Used));
         assert_eq!((one.admitted.len(), one.refused.len()), (2, 2));
         for _ in 2..REFUSED_MAX {
             one.record_attempt(attempt("c", 6_000));
         }
-        let often = Outcome::RefusedUnrecorded(State::Used);
+        let often = JoinResult::RefusedUnrecorded(State::Used);
         assert_eq!(one.record_attempt(attempt("c", 6_000)), often);
         assert_eq!(one.refused.len(), REFUSED_MAX);
     }
@@ -349,7 +355,7 @@ mod tests {
         withdrawn.withdrawn = Some((NOW, "ops".into()));
         assert_eq!(
             withdrawn.record_attempt(attempt("a", 0)),
-            Outcome::Refused(State::Withdrawn)
+            JoinResult::Refused(State::Withdrawn)
         );
         let description = withdrawn.end_reason(State::Withdrawn);
         assert!(
@@ -382,12 +388,15 @@ mod tests {
             ..Trust::default()
         };
         one.apply_revocations(&revoked(NOW - 1));
-        assert_eq!(one.record_attempt(node.clone()), Outcome::AlreadyAdmitted);
+        assert_eq!(
+            one.record_attempt(node.clone()),
+            JoinResult::AlreadyAdmitted
+        );
         one.apply_revocations(&revoked(NOW + 1));
         for attempt in [node, attempt("vir-1", 9)] {
             assert_eq!(
                 one.record_attempt(attempt),
-                Outcome::Refused(State::Withdrawn)
+                JoinResult::Refused(State::Withdrawn)
             );
         }
         let description = one.end_reason(State::Withdrawn);

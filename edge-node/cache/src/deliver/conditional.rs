@@ -11,7 +11,7 @@ use crate::{
 
 /// The result of evaluating a request's preconditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Preconditions {
     /// Respond as if there were no preconditions.
     Proceed,
     /// Respond with 304 Not Modified and the [`not_modified_headers`].
@@ -26,7 +26,7 @@ pub enum Verdict {
 /// The first two steps are for origin servers. A cache may skip them, but a gateway is an origin server towards its
 /// clients (RFC 9110 §3.7). They are done because a client that sends `If-Match` wants an error rather than bytes of
 /// another version to mix with its own.
-pub fn evaluate(request: &HeaderMap, status: StatusCode, stored: &HeaderMap) -> Verdict {
+pub fn evaluate(request: &HeaderMap, status: StatusCode, stored: &HeaderMap) -> Preconditions {
     // Compression does not change which version an ETag names.
     let own = EntityTag::of(stored).map(etag::original);
     // RFC 9110 §13.2.1: preconditions apply only if the response would otherwise be a success. They come before the
@@ -35,29 +35,29 @@ pub fn evaluate(request: &HeaderMap, status: StatusCode, stored: &HeaderMap) -> 
     let applies =
         status.is_success() || (status == StatusCode::RANGE_NOT_SATISFIABLE && has_validator);
     if !applies {
-        return Verdict::Proceed;
+        return Preconditions::Proceed;
     }
     if request.contains_key(header::IF_MATCH) {
         let matches = |tag: &EntityTag<'_>| own.is_some_and(|own| own.strongly_matches(tag));
         if !lists_etag(request, &header::IF_MATCH, matches) {
-            return Verdict::PreconditionFailed;
+            return Preconditions::PreconditionFailed;
         }
     } else if let Some(since) = condition_date(request, &header::IF_UNMODIFIED_SINCE)
         && date_of(stored, &header::LAST_MODIFIED).is_some_and(|modified| modified > since)
     {
-        return Verdict::PreconditionFailed;
+        return Preconditions::PreconditionFailed;
     }
     if request.contains_key(header::IF_NONE_MATCH) {
         let matches = |tag: &EntityTag<'_>| own.is_some_and(|own| own.weakly_matches(tag));
         if lists_etag(request, &header::IF_NONE_MATCH, matches) {
-            return Verdict::NotModified;
+            return Preconditions::NotModified;
         }
     } else if let Some(since) = condition_date(request, &header::IF_MODIFIED_SINCE)
         && modified_time(stored).is_some_and(|changed| changed <= since)
     {
-        return Verdict::NotModified;
+        return Preconditions::NotModified;
     }
-    Verdict::Proceed
+    Preconditions::Proceed
 }
 
 /// Returns the 304 or 412 that replaces a response fetched without the client's preconditions, if they call for one.
@@ -67,9 +67,11 @@ pub fn conditional_response(
     headers: &HeaderMap,
 ) -> Option<(StatusCode, HeaderMap)> {
     match evaluate(request, status, headers) {
-        Verdict::Proceed => None,
-        Verdict::NotModified => Some((StatusCode::NOT_MODIFIED, not_modified_headers(headers))),
-        Verdict::PreconditionFailed => {
+        Preconditions::Proceed => None,
+        Preconditions::NotModified => {
+            Some((StatusCode::NOT_MODIFIED, not_modified_headers(headers)))
+        }
+        Preconditions::PreconditionFailed => {
             let mut headers = headers.clone();
             for name in [
                 header::CONTENT_TYPE,
@@ -151,7 +153,7 @@ mod tests {
 
     #[test]
     fn preconditions_are_evaluated_in_order() {
-        use Verdict::{NotModified, PreconditionFailed, Proceed};
+        use Preconditions::{NotModified, PreconditionFailed, Proceed};
         let m = "if-match";
         let um = "if-unmodified-since";
         let nm = "if-none-match";
@@ -217,11 +219,11 @@ mod tests {
         // Without `Last-Modified`, `If-Modified-Since` is compared with `Date` (RFC 9111 §4.3.2).
         let stored = map(&[("date", MODIFIED)]);
         for (request, expected) in [
-            (("if-modified-since", MODIFIED), Verdict::NotModified),
-            (("if-modified-since", BEFORE), Verdict::Proceed),
-            (("if-unmodified-since", BEFORE), Verdict::Proceed), // RFC 9110 §13.1.4
-            (("if-none-match", "\"a\""), Verdict::Proceed),
-            (("if-match", "\"a\""), Verdict::PreconditionFailed),
+            (("if-modified-since", MODIFIED), Preconditions::NotModified),
+            (("if-modified-since", BEFORE), Preconditions::Proceed),
+            (("if-unmodified-since", BEFORE), Preconditions::Proceed), // RFC 9110 §13.1.4
+            (("if-none-match", "\"a\""), Preconditions::Proceed),
+            (("if-match", "\"a\""), Preconditions::PreconditionFailed),
         ] {
             assert_eq!(
                 evaluate(&map(&[request]), StatusCode::OK, &stored),
@@ -232,7 +234,7 @@ mod tests {
         let request = map(&[("if-modified-since", SENT)]);
         assert_eq!(
             evaluate(&request, StatusCode::OK, &unclear),
-            Verdict::Proceed
+            Preconditions::Proceed
         );
     }
 

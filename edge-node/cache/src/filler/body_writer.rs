@@ -27,7 +27,7 @@ use crate::{
     memory::Item,
     sharing::Admitted,
     store::{IN_DIGEST, Store, new_object_id},
-    tiers::fill::Outcome,
+    tiers::fill::FillOutcome,
 };
 
 /// Maximum bytes that are checked against a digest inline; more go to a blocking thread.
@@ -77,7 +77,7 @@ impl Filler {
             drop(fills);
             self.variant = Some(key);
         }
-        self.conclude(Outcome::Shared(entry.clone()));
+        self.conclude(FillOutcome::Shared(entry.clone()));
         BodyWriter {
             pace: Pace::of(&entry.head.headers, Instant::now()),
             filler: self,

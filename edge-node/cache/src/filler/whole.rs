@@ -12,7 +12,7 @@ use crate::{
     memory::Item,
     sharing::Admitted,
     store::{self, IN_DIGEST, QueueSlot, Store},
-    tiers::fill::Outcome,
+    tiers::fill::FillOutcome,
     vary::{self, Vary},
 };
 
@@ -55,7 +55,7 @@ impl Filler {
             Some(meta) => self.store_whole(entry.clone(), meta, body).await,
             None => RemainingWork::Done,
         };
-        self.conclude(Outcome::Shared(entry));
+        self.conclude(FillOutcome::Shared(entry));
         self.finish(remaining).await;
     }
 

@@ -30,12 +30,12 @@ const NO_LIFETIME: &str = "ttl_max is 0 for this path, as the preset app sets it
 /// The reasons why responses were not stored, by cache key. A clone-able handle.
 #[derive(Clone, Debug, Default)]
 pub struct Refusals {
-    shared: Arc<Mutex<RecentMap<Refusal, { REFUSALS_MAX / 2 }>>>,
+    shared: Arc<Mutex<RecentMap<CacheRefusal, { REFUSALS_MAX / 2 }>>>,
 }
 
 /// The reason why a response was not stored. Its text names the responsible header or rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct CacheRefusal {
     cause: Cause,
     /// The time of the refusal, in Unix milliseconds.
     pub at_ms: u64,
@@ -50,7 +50,7 @@ enum Cause {
     Text(String),
 }
 
-impl Display for Refusal {
+impl Display for CacheRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.cause {
             Cause::Directive(directive, header) => {
@@ -67,17 +67,17 @@ impl Display for Refusal {
 
 impl Refusals {
     /// Records why the response for `key` was not stored.
-    pub fn record(&self, key: Key, refusal: Refusal) {
+    pub fn record(&self, key: Key, refusal: CacheRefusal) {
         locked(&self.shared).insert(key, refusal);
     }
 
     /// Returns the last recorded refusal for `key`.
-    pub fn find(&self, key: Key) -> Option<Refusal> {
+    pub fn find(&self, key: Key) -> Option<CacheRefusal> {
         locked(&self.shared).get(key).cloned()
     }
 }
 
-impl Refusal {
+impl CacheRefusal {
     fn new(reason: String, at_ms: u64) -> Self {
         Self {
             cause: Cause::Text(reason),
@@ -354,10 +354,10 @@ mod tests {
             let rules = Rules::default();
             let facts = RequestFacts::of(&Method::GET, &request_headers);
             let reason = storable(&facts, status, &headers, &rules, NOW_MS).unwrap_err();
-            let refusal = Refusal::of(reason, status, &headers, &rules, NOW_MS).to_string();
+            let refusal = CacheRefusal::of(reason, status, &headers, &rules, NOW_MS).to_string();
             assert!(refusal.contains(expected), "{header_map:?}: {refusal}");
         }
-        let large = Refusal::too_large(2 << 20, 1 << 20, NOW_MS).to_string();
+        let large = CacheRefusal::too_large(2 << 20, 1 << 20, NOW_MS).to_string();
         assert!(large.contains("2MiB") && large.contains("1MiB"), "{large}");
     }
 
@@ -365,7 +365,7 @@ mod tests {
     #[test]
     fn a_repeated_refusal_moves_the_key_to_the_newest_position() {
         let refusals = Refusals::default();
-        let refuse = |n: usize| refusals.record(Key(n as u128), Refusal::event_stream(NOW_MS));
+        let refuse = |n: usize| refusals.record(Key(n as u128), CacheRefusal::event_stream(NOW_MS));
         (0..REFUSALS_MAX).for_each(refuse);
         refuse(0);
         refuse(REFUSALS_MAX);

@@ -16,7 +16,7 @@ async fn one_request_fills_others_wait_and_a_restart_keeps_the_object() {
     };
     let mut writing = filler.share(plain(), Provenance::Origin);
     writing.write(Bytes::from_static(b"hello ")).await.unwrap();
-    let Outcome::Shared(entry) = second.outcome().await else {
+    let FillOutcome::Shared(entry) = second.outcome().await else {
         panic!("expected a shared entry")
     };
     let BodyReader::Stream(mut early) = entry.open(0..11, &cache).unwrap() else {
@@ -85,7 +85,7 @@ async fn waiters_try_again_if_the_leader_leaves_before_the_fill_begins() {
     let filler = filler(&cache).await;
     let waiter = filler.follow();
     drop(filler);
-    assert!(matches!(waiter.outcome().await, Outcome::Retry));
+    assert!(matches!(waiter.outcome().await, FillOutcome::Retry));
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn dropped_fill_fails_its_waiters() {
     filler.set_reach(0);
     let waiter = filler.follow();
     drop(filler);
-    let Outcome::Failed(error) = waiter.outcome().await else {
+    let FillOutcome::Failed(error) = waiter.outcome().await else {
         panic!("expected a failed fill")
     };
     assert_eq!(error.kind, Kind::Internal);
@@ -226,7 +226,7 @@ async fn requests_for_a_key_that_cannot_be_shared_do_not_wait_for_each_other() {
         panic!("expected a running fill")
     };
     filler.not_shared(true);
-    assert!(matches!(other.outcome().await, Outcome::NotShared));
+    assert!(matches!(other.outcome().await, FillOutcome::NotShared));
     assert!(matches!(
         lookup(&cache, &HeaderMap::new()).await,
         Lookup::Pass
@@ -268,7 +268,7 @@ async fn a_late_waiter_gets_the_outcome_at_once() {
     let late = fill.follow();
     assert!(first.is_ready() && late.is_ready());
     for waiter in [first, late] {
-        assert!(matches!(waiter.outcome().await, Outcome::Retry));
+        assert!(matches!(waiter.outcome().await, FillOutcome::Retry));
     }
 }
 

@@ -189,7 +189,7 @@ async fn a_small_body_on_disk_is_known_by_its_crc_and_has_a_hash_for_peers() {
     filler
         .share_complete(head, Provenance::Origin, body.clone())
         .await;
-    let Outcome::Shared(shared) = waiter.outcome().await else {
+    let FillOutcome::Shared(shared) = waiter.outcome().await else {
         panic!("expected a shared entry");
     };
     assert_eq!(read(&shared, &cache).await.unwrap(), body);

@@ -13,7 +13,7 @@ use crate::{entry::Entry, locked};
 
 /// The outcome of a fill, as all its waiters get it.
 #[derive(Clone)]
-pub enum Outcome {
+pub enum FillOutcome {
     /// A response that may be shared; its body may still be growing.
     Shared(Arc<Entry>),
     /// The stored response was revalidated.
@@ -57,13 +57,13 @@ enum State {
         /// The channel to the waiters, if there are any.
         waiters: Option<watch::Sender<FillProgress>>,
     },
-    Ended(Outcome),
+    Ended(FillOutcome),
 }
 
 /// The progress of a fill, as its waiters see it.
 pub struct FillProgress {
     reach: Option<u8>,
-    outcome: Option<Outcome>,
+    outcome: Option<FillOutcome>,
 }
 
 impl Fill {
@@ -116,7 +116,7 @@ impl Fill {
         waiters.closed().await;
     }
 
-    pub(crate) fn end(&self, outcome: Outcome) {
+    pub(crate) fn end(&self, outcome: FillOutcome) {
         let before = std::mem::replace(&mut *locked(&self.state), State::Ended(outcome.clone()));
         if let State::Running {
             waiters: Some(waiters),
@@ -148,13 +148,15 @@ impl Fill {
     /// Checks whether the fill has produced an entry that satisfies `predicate`.
     pub(crate) fn has_produced(&self, predicate: impl FnOnce(&Entry) -> bool) -> bool {
         match &*locked(&self.state) {
-            State::Ended(Outcome::Shared(entry) | Outcome::Refreshed(entry)) => predicate(entry),
+            State::Ended(FillOutcome::Shared(entry) | FillOutcome::Refreshed(entry)) => {
+                predicate(entry)
+            }
             _ => false,
         }
     }
 
     /// Returns the outcome; `None` if it is not known yet.
-    pub(crate) fn outcome(&self) -> Option<Outcome> {
+    pub(crate) fn outcome(&self) -> Option<FillOutcome> {
         match &*locked(&self.state) {
             State::Ended(outcome) => Some(outcome.clone()),
             State::Running { .. } => None,
@@ -182,7 +184,7 @@ pub enum FillWaiter {
     /// The outcome is not known yet.
     Pending(watch::Receiver<FillProgress>, FillStart),
     /// The outcome is known.
-    Ready(Outcome, FillStart),
+    Ready(FillOutcome, FillStart),
 }
 
 impl FillWaiter {
@@ -212,7 +214,7 @@ impl FillWaiter {
     }
 
     /// Waits for the outcome.
-    pub async fn outcome(self) -> Outcome {
+    pub async fn outcome(self) -> FillOutcome {
         let mut progress = match self {
             Self::Pending(progress, _) => progress,
             Self::Ready(outcome, _) => return outcome,
@@ -228,8 +230,8 @@ impl FillWaiter {
 }
 
 /// Returns the outcome for a fill whose task ended without a result.
-pub(crate) fn abandoned() -> Outcome {
-    Outcome::Failed(ServeError::new(Kind::Internal, "the fill was abandoned"))
+pub(crate) fn abandoned() -> FillOutcome {
+    FillOutcome::Failed(ServeError::new(Kind::Internal, "the fill was abandoned"))
 }
 
 /// An observer of a fill's outcome. Unlike a waiter, it does not keep the fill running.
@@ -237,7 +239,7 @@ pub struct FillObserver(pub(crate) Arc<Fill>);
 
 impl FillObserver {
     /// Returns the outcome; `None` if it is not known yet.
-    pub fn outcome(&self) -> Option<Outcome> {
+    pub fn outcome(&self) -> Option<FillOutcome> {
         self.0.outcome()
     }
 }

@@ -10,7 +10,7 @@ use cache::{
 };
 use cluster::{
     object::manifest::Manifest,
-    purge::{Position, Verdict},
+    purge::{Position, PurgeEffect},
     site::rules::Shield,
 };
 use http::{HeaderMap, HeaderValue, header};
@@ -160,7 +160,7 @@ impl Fetcher {
             && !request.predates_change(head.fetched_at)
             && !cache.is_superseded(request.object_key(), head)
             && !purges.is_declared_changed(named, head)
-            && purges.unconfirmed(named, &head.headers, head.fetched_at) == Verdict::Valid
+            && purges.unconfirmed(named, &head.headers, head.fetched_at) == PurgeEffect::Valid
     }
 
     /// Checks whether a response from another node is newer than all matching purges known here. `from` is that node's
@@ -174,7 +174,7 @@ impl Fetcher {
     ) -> bool {
         let purges = &request.validity.purges;
         let named = request.url().named();
-        let is_newer = purges.verdict(named, headers, as_of) == Verdict::Valid;
+        let is_newer = purges.verdict(named, headers, as_of) == PurgeEffect::Valid;
         if !is_newer {
             debug!(uri = %request.head.uri, from, ?as_of, "response from another node predates a purge");
             self.services.metrics.purge_refused(from);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cache::{
     BodyWriter,
     entry::{Head, Provenance, growing::BodyError},
-    policy::refusals::Refusal,
+    policy::refusals::CacheRefusal,
     update_check,
 };
 use cluster::{
@@ -85,7 +85,7 @@ impl Fetcher {
         metrics.body_digest_mismatch(from.source().label());
         let by = &head.fetched_by;
         let uri = &request.head.uri;
-        let refusal = Refusal::digest_mismatch(from, by, mismatch, self.services.now());
+        let refusal = CacheRefusal::digest_mismatch(from, by, mismatch, self.services.now());
         self.refusals.record(request.object.key, refusal);
         if self.digest_mismatch_log.is_due(by.as_str()) {
             warn!(%uri, %from, fetched_by = %by, digest = %mismatch, "object does not match its digest header");

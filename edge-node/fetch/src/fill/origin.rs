@@ -7,7 +7,7 @@ use cache::{
     entry::{Entry, Head, Provenance},
     policy::{
         self, Freshness, credentials,
-        refusals::Refusal,
+        refusals::CacheRefusal,
         validator::{self, HeadMatch},
     },
     sharing::Renewal,
@@ -133,7 +133,8 @@ impl Fill {
                 Step::End(End::Store(object))
             }
             Renewal::Own(headers, reason) => {
-                let refusal = Refusal::of(reason, status, &headers, rules, fetcher.services.now());
+                let refusal =
+                    CacheRefusal::of(reason, status, &headers, rules, fetcher.services.now());
                 fetcher.refusals.record(request.object.key, refusal);
                 if let Some(message) = self.last_response(&entry, headers, withheld) {
                     self.own = Own::Response(Box::new(UpstreamResponse::new(message, moment)));

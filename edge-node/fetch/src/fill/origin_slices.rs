@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use cache::{
-    Outcome, PurgeCheck as _, Validity,
+    FillOutcome, PurgeCheck as _, Validity,
     deliver::{conditional, range},
     entry::{Entry, Head},
     key,
@@ -49,7 +49,7 @@ impl Fill {
                 .and_then(|memory| runs.begin(slice.whole, pieces.clone(), &self.filler, memory));
             return self.start_run(pieces, next).await;
         };
-        if let Outcome::Shared(before) = offer.before.outcome().await
+        if let FillOutcome::Shared(before) = offer.before.outcome().await
             && !offer.turn.is_over()
             && self.would_hit(&before, &CacheControl::default())
             && let Some(Part { of, .. }) = Part::of(&before.head.headers)

@@ -3,7 +3,7 @@
 //! Afterwards one peer is probed in the background; if it has the old version, its digest soon loses trust.
 
 use cache::entry::{self, Entry};
-use cluster::purge::Verdict;
+use cluster::purge::PurgeEffect;
 use http::HeaderMap;
 use tracing::debug;
 use upstream::{peers::digest_accuracy::FalseClaim, shield::protocol};
@@ -64,8 +64,8 @@ pub(super) async fn probe(
     let purges = &request.validity.purges;
     let as_of = object.manifest.as_of;
     let how = match purges.verdict(request.url().named(), &headers, as_of) {
-        Verdict::Valid => FalseClaim::Backdated,
-        Verdict::Stale | Verdict::Purged => FalseClaim::Purged,
+        PurgeEffect::Valid => FalseClaim::Backdated,
+        PurgeEffect::Stale | PurgeEffect::Purged => FalseClaim::Purged,
     };
     debug!(peer = %holder.id, uri = %request.head.uri, ?how, "a peer has a purged version");
     peers.record_false_claim(&holder.id, how);

@@ -6,7 +6,7 @@ use std::{
     task::Poll,
 };
 
-use cache::{FillWaiter, Outcome};
+use cache::{FillOutcome, FillWaiter};
 use http::HeaderMap;
 
 use super::detach_on_drop::DetachOnDrop;
@@ -45,14 +45,14 @@ impl RunningFill {
 
     /// Drives the fill until the leader's `waiter` has the outcome. After a response for the leader alone, the fill may
     /// continue for the others.
-    pub(crate) async fn outcome(self, waiter: FillWaiter) -> (Outcome, Own) {
+    pub(crate) async fn outcome(self, waiter: FillWaiter) -> (FillOutcome, Own) {
         let Fetched { own, mut rest } = self.0.await;
         let has_response = matches!(own, Own::Response(_));
         let mut outcome = pin!(waiter.outcome());
         let outcome = poll_fn(|context| {
             let _ = Pin::new(&mut rest).poll(context);
             match outcome.as_mut().poll(context) {
-                Poll::Pending if has_response => Poll::Ready(Outcome::NotShared),
+                Poll::Pending if has_response => Poll::Ready(FillOutcome::NotShared),
                 outcome => outcome,
             }
         });

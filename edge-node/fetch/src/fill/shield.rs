@@ -25,8 +25,8 @@ use upstream::{
     peers::PeerError,
     shield::{
         protocol::{
-            BLOCK_BYTES, BodyPart, OriginFailure, OriginFault, PrivateResponse, Refusal,
-            ShieldBody, ShieldHead, ShieldRequest, ShieldResponse,
+            BLOCK_BYTES, BodyPart, OriginFailure, OriginFault, PrivateResponse, ShieldBody,
+            ShieldHead, ShieldRefusal, ShieldRequest, ShieldResponse,
         },
         route::{Level, ShieldTarget},
     },
@@ -99,7 +99,8 @@ impl Fill {
                 break;
             };
             let shield = &route[index];
-            if let Err(PeerError::Busy) | Ok(ShieldResponse::Refused(Refusal::Busy)) = result {
+            if let Err(PeerError::Busy) | Ok(ShieldResponse::Refused(ShieldRefusal::Busy)) = result
+            {
                 busy = Some(&shield.id);
             }
             let from = Responder {
@@ -326,7 +327,7 @@ impl Fill {
     /// Returns the step that follows a shield's `refusal`; `None` if the next shield is to be tried.
     async fn step_after_refusal(
         &mut self,
-        refusal: Refusal,
+        refusal: ShieldRefusal,
         from: Responder<'_>,
     ) -> Result<Option<Step>, ServeError> {
         let shield = from.shield;
@@ -334,44 +335,44 @@ impl Fill {
         debug!(home = %shield.id, uri = %request.head.uri, refusal = refusal.label(), "shield refused the request");
         let shed = |kind| self.fetcher.admission.shed_by_shield(&shield.id, kind);
         let step = match refusal {
-            Refusal::Crossed | Refusal::Unknown | Refusal::Behind => {
+            ShieldRefusal::Crossed | ShieldRefusal::Unknown | ShieldRefusal::Behind => {
                 self.filler.set_reach(from.reach as u8);
                 return Ok(None);
             }
-            Refusal::Busy => return Ok(None),
-            Refusal::OriginBusy => return Err(shed(Kind::OriginBusy)),
-            Refusal::OriginOverloaded => return Err(shed(Kind::OriginOverloaded)),
-            Refusal::TakenDown => {
+            ShieldRefusal::Busy => return Ok(None),
+            ShieldRefusal::OriginBusy => return Err(shed(Kind::OriginBusy)),
+            ShieldRefusal::OriginOverloaded => return Err(shed(Kind::OriginOverloaded)),
+            ShieldRefusal::TakenDown => {
                 let detail = format!("taken down according to shield {}", shield.id);
                 return Err(ServeError::new(Kind::Blocked, detail));
             }
             // The shield cannot share the slice. Do not fetch it from the origin either: each waiting request fetches
             // its own range.
-            Refusal::Pass if request.object.slice.is_some() => {
+            ShieldRefusal::Pass if request.object.slice.is_some() => {
                 Step::End(End::Pass { remember: false })
             }
             // The URL is private for guests. It may be a long poll, so they do not wait for one more response.
-            Refusal::Pass
+            ShieldRefusal::Pass
                 if self.stale.is_none() && !request.has_credentials() && !request.is_for_file() =>
             {
                 Step::End(End::Pass { remember: false })
             }
             // The shield has not contacted the origin, which therefore gets its full timeout.
-            Refusal::Pass => {
+            ShieldRefusal::Pass => {
                 self.deadline = None;
                 Step::Origin
             }
             // The request has not reached the origin, and the path from here may work.
-            Refusal::OriginFailed(failure)
+            ShieldRefusal::OriginFailed(failure)
                 if request.site().shield() == Shield::Auto
                     && failure.cause().is_some_and(|cause| cause.kind.is_connect()) =>
             {
                 Step::Origin
             }
-            Refusal::OriginFailed(failure) => {
+            ShieldRefusal::OriginFailed(failure) => {
                 return Err(self.origin_failed_at_shield(shield, &failure));
             }
-            Refusal::OriginError {
+            ShieldRefusal::OriginError {
                 status,
                 fields: headers,
                 body,
@@ -512,12 +513,12 @@ async fn small_body(incoming: &mut ShieldBody, length: u64) -> Option<Bytes> {
 }
 
 /// Returns the error that a shield's stale copy replaces.
-fn kind_of_failure(failure: &Refusal) -> Kind {
+fn kind_of_failure(failure: &ShieldRefusal) -> Kind {
     match failure {
-        Refusal::OriginFailed(failure) => reported_error(failure).kind,
-        Refusal::OriginBusy => Kind::OriginBusy,
-        Refusal::OriginOverloaded => Kind::OriginOverloaded,
-        Refusal::Busy => Kind::Overloaded,
+        ShieldRefusal::OriginFailed(failure) => reported_error(failure).kind,
+        ShieldRefusal::OriginBusy => Kind::OriginBusy,
+        ShieldRefusal::OriginOverloaded => Kind::OriginOverloaded,
+        ShieldRefusal::Busy => Kind::Overloaded,
         _ => Kind::Unreachable,
     }
 }

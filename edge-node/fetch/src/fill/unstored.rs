@@ -8,7 +8,7 @@ use cache::{
     policy::{
         self, UnstorableReason,
         part::{Extent, Part},
-        refusals::Refusal,
+        refusals::CacheRefusal,
         validator,
         version::Version,
     },
@@ -256,21 +256,25 @@ impl Fill {
     }
 
     /// Returns why `response` is not stored, for `/explain`; `None` if it has no body to store.
-    fn refusal(&self, response: &UpstreamResponse, decision: &StoreDecision) -> Option<Refusal> {
+    fn refusal(
+        &self,
+        response: &UpstreamResponse,
+        decision: &StoreDecision,
+    ) -> Option<CacheRefusal> {
         let request = &self.request;
         let headers = response.headers();
         let now_ms = self.fetcher.services.now();
         Some(match (decision.storable, decision.excess_length()) {
             (Err(UnstorableReason::Credentials), _) => {
-                Refusal::unlocked(&request.named_credentials(), &request.rules, now_ms)
+                CacheRefusal::unlocked(&request.named_credentials(), &request.rules, now_ms)
             }
             (Err(reason), _) => {
-                Refusal::of(reason, decision.status, headers, &request.rules, now_ms)
+                CacheRefusal::of(reason, decision.status, headers, &request.rules, now_ms)
             }
-            (Ok(_), Some(length)) => Refusal::too_large(length, decision.limit, now_ms),
-            (Ok(_), _) if is_event_stream(headers) => Refusal::event_stream(now_ms),
+            (Ok(_), Some(length)) => CacheRefusal::too_large(length, decision.limit, now_ms),
+            (Ok(_), _) if is_event_stream(headers) => CacheRefusal::event_stream(now_ms),
             (Ok(_), _) if response.status() == StatusCode::NOT_MODIFIED => return None,
-            (Ok(_), _) => Refusal::partial(now_ms),
+            (Ok(_), _) => CacheRefusal::partial(now_ms),
         })
     }
 }

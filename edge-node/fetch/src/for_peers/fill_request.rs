@@ -13,7 +13,7 @@ use sites::forward;
 use upstream::{
     http_client,
     origin::OriginBody,
-    shield::protocol::{BLOCK_BYTES, ConditionsSent, OriginFailure, OriginFault, Refusal},
+    shield::protocol::{BLOCK_BYTES, ConditionsSent, OriginFailure, OriginFault, ShieldRefusal},
 };
 
 use crate::{
@@ -40,18 +40,18 @@ pub(super) struct NodeRequest<'a> {
 impl NodeRequest<'_> {
     /// Returns an entry or a private response, unless the object is taken down. The requester usually knows of the takedown
     /// too.
-    pub(super) async fn find_admitted(&self) -> Result<Found, Refusal> {
+    pub(super) async fn find_admitted(&self) -> Result<Found, ShieldRefusal> {
         let takedowns = &self.fetcher.takedowns;
-        (takedowns.check_node_request(self.request)).map_err(|_| Refusal::TakenDown)?;
+        (takedowns.check_node_request(self.request)).map_err(|_| ShieldRefusal::TakenDown)?;
         let found = self.find().await?;
         if let Found::Entry(entry, _) = &found {
             let checked = takedowns.check_body(self.request, entry).await;
-            checked.map_err(|_| Refusal::TakenDown)?;
+            checked.map_err(|_| ShieldRefusal::TakenDown)?;
         }
         Ok(found)
     }
 
-    async fn find(&self) -> Result<Found, Refusal> {
+    async fn find(&self) -> Result<Found, ShieldRefusal> {
         let request = self.request;
         let is_forwarded = request.requester.forwarder.is_some() && request.object.slice.is_none();
         let mut search = Search::new(self.fetcher, request);
@@ -59,20 +59,24 @@ impl NodeRequest<'_> {
             Ok(found @ Found::Entry(..)) => return Ok(found),
             Ok(found @ Found::Private(_)) if is_forwarded => return Ok(found),
             Ok(Found::Private(response)) => {
-                return Err(error_of(response.message).await.unwrap_or(Refusal::Pass));
+                return Err(error_of(response.message)
+                    .await
+                    .unwrap_or(ShieldRefusal::Pass));
             }
-            Ok(Found::Crossed) => return Err(Refusal::Crossed),
+            Ok(Found::Crossed) => return Err(ShieldRefusal::Crossed),
             Ok(Found::Unvalidated(entry)) if is_forwarded => {
                 if let Some(found) = Box::pin(self.revalidate(entry, search.miss.fwd)).await? {
                     return Ok(found);
                 }
             }
             Ok(_) => {}
-            Err(_) if self.fetcher.admission.is_shutting_down() => return Err(Refusal::Unknown),
+            Err(_) if self.fetcher.admission.is_shutting_down() => {
+                return Err(ShieldRefusal::Unknown);
+            }
             Err(error) => return Err(refusal_of(request, &error)),
         }
         if !is_forwarded {
-            return Err(Refusal::Pass);
+            return Err(ShieldRefusal::Pass);
         }
         let response = match Box::pin(self.serve_range()).await {
             Some(message) => UpstreamResponse::new(message, self.fetcher.services.moment()),
@@ -83,7 +87,11 @@ impl NodeRequest<'_> {
 
     /// Revalidates a large `entry`, which may still be arriving, with the headers of the node's visitor. Returns `None` if
     /// that node must send the request itself.
-    async fn revalidate(&self, entry: Arc<Entry>, fwd: Fwd) -> Result<Option<Found>, Refusal> {
+    async fn revalidate(
+        &self,
+        entry: Arc<Entry>,
+        fwd: Fwd,
+    ) -> Result<Option<Found>, ShieldRefusal> {
         let request = self.request;
         let is_worth_it = (entry.length()).is_some_and(|length| length > BLOCK_BYTES as u64)
             && !request.is_far_ahead(&entry);
@@ -131,7 +139,7 @@ impl NodeRequest<'_> {
 
     /// Sends a distant node's request to the origin although its response cannot be shared, because a refusal would cost
     /// that node another round trip. The request is refused after all if the origin's slots are in demand.
-    async fn relay(&self) -> Result<UpstreamResponse, Refusal> {
+    async fn relay(&self) -> Result<UpstreamResponse, ShieldRefusal> {
         let fetcher = self.fetcher;
         let request = self.request;
         let upstream = &fetcher.services.upstream;
@@ -140,7 +148,7 @@ impl NodeRequest<'_> {
             && (request.requester.node.as_ref())
                 .is_some_and(|node| upstream.shields.relays_for(site, node));
         let slot = is_relayed.then(|| upstream.origins.acquire_spare_slot(site));
-        let slot = slot.flatten().ok_or(Refusal::Pass)?;
+        let slot = slot.flatten().ok_or(ShieldRefusal::Pass)?;
         let mut headers = request.head.headers.clone();
         fetcher.add_hop(request, &mut headers);
         let message = request.to_origin(Method::GET, headers, http_client::empty());
@@ -178,33 +186,33 @@ async fn response_from_slices(
 }
 
 /// Maps a local error to the refusal that the requesting node gets.
-pub(super) fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
+pub(super) fn refusal_of(request: &SiteRequest, error: &ServeError) -> ShieldRefusal {
     let fault = match error.kind {
         Kind::Unreachable | Kind::PrivateOrigin | Kind::NoConnector => OriginFault::Unreachable,
         Kind::BadResponse | Kind::ResponseTooLarge | Kind::ResponseLength => OriginFault::BadAnswer,
         Kind::Timeout => OriginFault::Timeout,
-        Kind::Blocked => return Refusal::TakenDown,
+        Kind::Blocked => return ShieldRefusal::TakenDown,
         Kind::OriginOverloaded if request.client.claim.is_some() => {
-            return Refusal::OriginOverloaded;
+            return ShieldRefusal::OriginOverloaded;
         }
-        Kind::OriginBusy | Kind::OriginOverloaded => return Refusal::OriginBusy,
-        Kind::Overloaded => return Refusal::Busy,
+        Kind::OriginBusy | Kind::OriginOverloaded => return ShieldRefusal::OriginBusy,
+        Kind::Overloaded => return ShieldRefusal::Busy,
         // Any other error is local to this node, so the requester may succeed with another node.
-        _ => return Refusal::Unknown,
+        _ => return ShieldRefusal::Unknown,
     };
     let cause = error.cause().cloned();
-    Refusal::OriginFailed(OriginFailure::new(fault, error.detail.clone(), cause))
+    ShieldRefusal::OriginFailed(OriginFailure::new(fault, error.detail.clone(), cause))
 }
 
 /// Returns the origin's error page for a slice or an anonymous request, if the response is one.
-async fn error_of(response: Response<OriginBody>) -> Option<Refusal> {
+async fn error_of(response: Response<OriginBody>) -> Option<ShieldRefusal> {
     let (head, body) = response.into_parts();
     if !head.status.is_server_error() || head.headers.contains_key(header::SET_COOKIE) {
         return None;
     }
     let body = Limited::new(body, ERROR_BYTES_MAX).collect().await.ok()?;
     let headers = head.headers.iter();
-    Some(Refusal::OriginError {
+    Some(ShieldRefusal::OriginError {
         status: head.status.as_u16(),
         fields: headers
             .filter(|(name, _)| **name != header::CONTENT_LENGTH)

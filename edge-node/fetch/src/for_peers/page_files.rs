@@ -7,10 +7,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use cache::{FillRole, Lookup, Outcome, entry::Entry};
+use cache::{FillOutcome, FillRole, Lookup, entry::Entry};
 use cluster::{
     membership::node::NodeId,
-    purge::{Position, Verdict},
+    purge::{Position, PurgeEffect},
 };
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use http::StatusCode;
@@ -195,7 +195,7 @@ impl PeerService {
                 Lookup::Fresh(entry, _) => entry,
                 lookup => match lookup.into_fill() {
                     Some((FillRole::Follow(waiter), _)) => match waiter.outcome().await {
-                        Outcome::Shared(entry) | Outcome::Refreshed(entry) => entry,
+                        FillOutcome::Shared(entry) | FillOutcome::Refreshed(entry) => entry,
                         _ => break,
                     },
                     Some((role, _)) => {
@@ -390,7 +390,7 @@ impl PageTransfer<'_> {
             .upstream
             .peers
             .is_listed_by(&self.requester, file.object.key)
-            && ever_purged() == Verdict::Valid
+            && ever_purged() == PurgeEffect::Valid
     }
 
     /// Sends each file as soon as it is ready, while the budgets last.

@@ -20,7 +20,7 @@ use upstream::{
     origin::{OriginBody, overload::Applicant, queue::OriginSlot},
     shield::{
         pass::{PassedRequest, SiteObject, tunnel},
-        protocol::{Frame, Refusal, ResponseHead},
+        protocol::{Frame, ResponseHead, ShieldRefusal},
     },
 };
 
@@ -76,7 +76,7 @@ async fn fetch(
         .and_then(|site| Some((site, OriginSlot::held_elsewhere(&site.config)?)))
     else {
         return out
-            .send(&[Frame::Refused(Refusal::Unknown)])
+            .send(&[Frame::Refused(ShieldRefusal::Unknown)])
             .await
             .map(|()| None);
     };

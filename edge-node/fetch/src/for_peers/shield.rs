@@ -38,7 +38,7 @@ use upstream::{
     peers::Peers,
     shield::{
         pass::PassedRequest,
-        protocol::{self, BLOCK_BYTES, Frame, Refusal, ShieldHead, Slice, VisitorRequest},
+        protocol::{self, BLOCK_BYTES, Frame, ShieldHead, ShieldRefusal, Slice, VisitorRequest},
         route::Level,
     },
     transfer::swarm::PieceReport,
@@ -298,11 +298,11 @@ impl PeerService {
         let options = SendOptions::of(&fill_request);
         let catching_up = self.catch_up(protocol::parse_purge_position(&fill_request.fields));
         let Some(mut request) = self.site_request_from_node(fill_request, &out) else {
-            return out.send(&[Frame::Refused(Refusal::Unknown)]).await;
+            return out.send(&[Frame::Refused(ShieldRefusal::Unknown)]).await;
         };
         if !out.wait(catching_up).await? {
             // This shield has missed purges, so its copy may be invalid.
-            return out.send(&[Frame::Refused(Refusal::Behind)]).await;
+            return out.send(&[Frame::Refused(ShieldRefusal::Behind)]).await;
         }
         out.wait(request.check_purge_state()).await?;
         let request = Arc::new(request);
@@ -316,11 +316,11 @@ impl PeerService {
                 let memory = admission.memory(relayed(&message), Some(&request), WhenFull::Wait);
                 let Ok(_memory) = out.wait(memory).await? else {
                     // The origin has had the request, so the requester must not send it again.
-                    return out.send(&[Frame::Refused(Refusal::OriginBusy)]).await;
+                    return out.send(&[Frame::Refused(ShieldRefusal::OriginBusy)]).await;
                 };
                 return private::send(&mut out, message).await;
             }
-            Ok(_) => return out.send(&[Frame::Refused(Refusal::Pass)]).await,
+            Ok(_) => return out.send(&[Frame::Refused(ShieldRefusal::Pass)]).await,
             Err(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
         };
         // A requester with the same stale object serves its own.
@@ -394,12 +394,12 @@ impl PeerService {
         let admission = &self.fetcher.admission;
         let memory = admission.memory(transfer, Some(request), WhenFull::Wait);
         let Ok(_memory) = out.wait(memory).await? else {
-            return out.send(&[Frame::Refused(Refusal::Busy)]).await;
+            return out.send(&[Frame::Refused(ShieldRefusal::Busy)]).await;
         };
         let cache = &self.services().cache;
         let Ok(reading) = entry.open(start..entry.length().unwrap_or(u64::MAX), cache) else {
             cache.forget(entry.key).await;
-            return out.send(&[Frame::Refused(Refusal::Pass)]).await;
+            return out.send(&[Frame::Refused(ShieldRefusal::Pass)]).await;
         };
         let swarm = (options.swarm_member).and_then(|id| self.join_swarm(request, &entry, id));
         let body = reading.into_stream();
@@ -556,13 +556,13 @@ impl PeerService {
         out: &mut FrameSender,
         request: &Arc<SiteRequest>,
         resume_etag: Option<&HeaderValue>,
-    ) -> Result<Result<Found, Refusal>, RequesterGone> {
+    ) -> Result<Result<Found, ShieldRefusal>, RequesterGone> {
         if let Some(tag) = resume_etag
             && let Some(entry) = out.wait(self.find_version(request, tag)).await?
             // The requester is already delivering this version.
             && let Some(permit) = request.confirmed(&entry)
         {
-            let delivery = DeliveryInfo::hit(permit, metrics::Outcome::Hit);
+            let delivery = DeliveryInfo::hit(permit, metrics::RequestOutcome::Hit);
             return Ok(Ok(Found::Entry(entry, delivery)));
         }
         let cache = &self.services().cache;
@@ -579,7 +579,7 @@ impl PeerService {
         if out.wait(cache.is_readable(request.object.key)).await? {
             out.wait(found).await
         } else {
-            Ok(Err(Refusal::Unknown))
+            Ok(Err(ShieldRefusal::Unknown))
         }
     }
 

@@ -17,7 +17,7 @@ pub struct DeliveryInfo {
     /// The request's permit for the entry.
     pub permit: Permit,
     /// The outcome in metrics and the access log.
-    pub outcome: metrics::Outcome,
+    pub outcome: metrics::RequestOutcome,
     /// Why the request was forwarded, if it was.
     pub fwd: Option<Fwd>,
     /// The status of the upstream response, if there was one.
@@ -42,12 +42,12 @@ impl DeliveryInfo {
     pub fn is_fetched(&self) -> bool {
         matches!(
             self.outcome,
-            metrics::Outcome::Miss | metrics::Outcome::Collapsed
+            metrics::RequestOutcome::Miss | metrics::RequestOutcome::Collapsed
         )
     }
 
     /// Describes a response from the cache that needed no upstream request.
-    pub fn hit(permit: Permit, outcome: metrics::Outcome) -> Self {
+    pub fn hit(permit: Permit, outcome: metrics::RequestOutcome) -> Self {
         Self {
             permit,
             outcome,
@@ -63,7 +63,7 @@ impl DeliveryInfo {
     /// Describes a stored response that the origin has revalidated.
     pub fn refreshed(permit: Permit, leads: bool, fwd: Fwd) -> Self {
         Self {
-            outcome: metrics::Outcome::Revalidated,
+            outcome: metrics::RequestOutcome::Revalidated,
             ..Self::filled(permit, leads, fwd, StatusCode::NOT_MODIFIED)
         }
     }
@@ -91,16 +91,16 @@ impl DeliveryInfo {
         Self {
             fwd: Some(fwd),
             origin_error: Some(error.clone()),
-            ..Self::hit(permit, metrics::Outcome::Stale)
+            ..Self::hit(permit, metrics::RequestOutcome::Stale)
         }
     }
 
     /// Describes a response from a fill that the request led or joined.
     pub fn filled(permit: Permit, leads: bool, fwd: Fwd, status: StatusCode) -> Self {
         let outcome = if leads {
-            metrics::Outcome::Miss
+            metrics::RequestOutcome::Miss
         } else {
-            metrics::Outcome::Collapsed
+            metrics::RequestOutcome::Collapsed
         };
         Self {
             fwd: Some(fwd),

@@ -4,7 +4,7 @@
 use cache::{FillRole, Lookup, deliver::cache_status::Fwd, entry::Entry};
 use runtime::request_error::ServeError;
 use sites::forward;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use upstream::shield::route::may_join;
 
 use super::{Found, ROUNDS_MAX, Search, delivery::DeliveryInfo};
@@ -48,7 +48,7 @@ impl Search<'_> {
         let request = self.request;
         let (mut role, stale) = match self.look_up().await {
             Lookup::Fresh(entry, permit) => {
-                let delivery = DeliveryInfo::hit(permit, Outcome::Hit);
+                let delivery = DeliveryInfo::hit(permit, RequestOutcome::Hit);
                 return Ok(Some(Found::Entry(entry, delivery)));
             }
             Lookup::Absent(filler) if self.is_served_in_slices() => {

@@ -10,7 +10,7 @@ use cache::{
 use cluster::object::manifest::PIECE_BYTES;
 use futures_util::TryStreamExt as _;
 use http::StatusCode;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use tokio::time::{Duration, timeout};
 
 use super::{Search, delivery::DeliveryInfo};
@@ -62,9 +62,9 @@ impl Search<'_> {
         let body = timeout(WAIT_MAX, reading).await.ok()?.ok()?.freeze();
         let head = head_of(whole.head.clone(), slice.piece, length);
         let outcome = if arrived < length {
-            Outcome::Collapsed
+            RequestOutcome::Collapsed
         } else {
-            Outcome::Hit
+            RequestOutcome::Hit
         };
         let entry = Entry::new(
             request.object.key,

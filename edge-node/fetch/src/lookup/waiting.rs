@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cache::{
-    FillRole, FillStart, FillWaiter, Filler, Outcome,
+    FillOutcome, FillRole, FillStart, FillWaiter, Filler,
     entry::{Entry, Provenance},
     key,
     policy::{self, Basis, CacheControl, credentials},
@@ -91,21 +91,21 @@ impl Search<'_> {
             Own::Headers(headers) => Some(headers),
             Own::Nothing => None,
         };
-        let is_renewed = matches!(outcome, Outcome::Refreshed(_));
+        let is_renewed = matches!(outcome, FillOutcome::Refreshed(_));
         match outcome {
-            Outcome::Shared(entry) | Outcome::Refreshed(entry) => {
+            FillOutcome::Shared(entry) | FillOutcome::Refreshed(entry) => {
                 if self.has_slices(&entry) && !Box::pin(self.adopt_version(&entry)).await {
                     return Ok(None);
                 }
                 Ok(self.after_entry(entry, is_renewed, own_headers, &part))
             }
-            Outcome::Retry => Ok(None),
+            FillOutcome::Retry => Ok(None),
             // The response may be unshareable only because of the leader's credentials or URL spelling.
-            Outcome::NotShared if !part.leads && request.is_outside_passing_group(cache) => {
+            FillOutcome::NotShared if !part.leads && request.is_outside_passing_group(cache) => {
                 Ok(None)
             }
-            Outcome::NotShared => Ok(Some(Found::Pass)),
-            Outcome::Failed(error) => self.after_failure(error, stale, &part),
+            FillOutcome::NotShared => Ok(Some(Found::Pass)),
+            FillOutcome::Failed(error) => self.after_failure(error, stale, &part),
         }
     }
 
@@ -116,7 +116,7 @@ impl Search<'_> {
         fill: Option<RunningFill>,
         waiter: FillWaiter,
         stale: Option<&Entry>,
-    ) -> (Outcome, Own) {
+    ) -> (FillOutcome, Own) {
         let outcome = async {
             match fill {
                 Some(fill) => fill.outcome(waiter).await,
@@ -127,7 +127,7 @@ impl Search<'_> {
             return outcome.await;
         };
         let in_time = timeout(wait_max, outcome).await;
-        in_time.unwrap_or((Outcome::Failed(error), Own::Nothing))
+        in_time.unwrap_or((FillOutcome::Failed(error), Own::Nothing))
     }
 
     /// Returns how long the request waits before it gets `stale`, and the error that this then replaces; `None` if it
@@ -151,7 +151,7 @@ impl Search<'_> {
     }
 
     /// Waits for the outcome of another request's fill. If the response may be personal, the wait is short.
-    async fn follow(&self, waiter: FillWaiter) -> Outcome {
+    async fn follow(&self, waiter: FillWaiter) -> FillOutcome {
         let request = self.request;
         let start = waiter.start();
         if !request.may_await_personal_response(start) {
@@ -160,11 +160,11 @@ impl Search<'_> {
         let deadline = start.at + timeouts::PERSONAL_WAIT.get();
         match timeout_at(deadline, waiter.outcome()).await {
             Ok(outcome) => outcome,
-            Err(_) if request.has_credentials() => Outcome::NotShared,
+            Err(_) if request.has_credentials() => FillOutcome::NotShared,
             Err(_) => {
                 let cache = &self.fetcher.services.cache;
                 cache.cancel_fills_with_credentials(request.object.key);
-                Outcome::Retry
+                FillOutcome::Retry
             }
         }
     }

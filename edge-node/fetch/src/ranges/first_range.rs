@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use cache::{
-    Outcome,
+    FillOutcome,
     deliver::cache_status::Fwd,
     key,
     memory::budget::Reservation,
@@ -204,7 +204,7 @@ impl SliceCollector {
         fill.adopt(UpstreamResponse::new(response, self.moment))
             .finish()
             .await;
-        if let Some(Outcome::Shared(slice)) = observer.outcome() {
+        if let Some(FillOutcome::Shared(slice)) = observer.outcome() {
             // This counts as a use of the file's record, which its own slices would otherwise evict.
             let cache = &fetcher.services.cache;
             cache.adopt_version(request.object_key(), &slice.head).await;

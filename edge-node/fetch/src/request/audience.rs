@@ -7,7 +7,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use cache::{
-    Cache, Outcome,
+    Cache, FillOutcome,
     headers::cookie,
     key::spelling::SpelledUrl,
     policy::{
@@ -193,20 +193,22 @@ impl SiteRequest {
 
     /// Records the `outcome` of a fill, if the request is for a playlist. Each blocking reload has a new URL, so the
     /// hit-for-pass marker of its key would come too late.
-    pub(crate) fn record_reload(&self, cache: &Cache, outcome: &Outcome) {
+    pub(crate) fn record_reload(&self, cache: &Cache, outcome: &FillOutcome) {
         if !self.is_reload() {
             return;
         }
         match outcome {
-            Outcome::Shared(entry) | Outcome::Refreshed(entry)
+            FillOutcome::Shared(entry) | FillOutcome::Refreshed(entry)
                 if entry.head.freshness.is_shareable() =>
             {
                 cache.stop_hit_for_pass(self.reload_marker());
             }
-            Outcome::Shared(entry) if Mark::of(&entry.head.headers).is_some() => {
+            FillOutcome::Shared(entry) if Mark::of(&entry.head.headers).is_some() => {
                 cache.start_hit_for_pass(self.reload_marker())
             }
-            Outcome::NotShared if is_blocking_reload(self.target()) && !self.has_credentials() => {
+            FillOutcome::NotShared
+                if is_blocking_reload(self.target()) && !self.has_credentials() =>
+            {
                 cache.start_hit_for_pass(self.reload_marker())
             }
             _ => {}

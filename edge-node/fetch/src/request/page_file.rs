@@ -9,7 +9,7 @@ use cache::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use serve::visitor::{Visitor, identity::Identity};
-use sites::{ResolvedSite, rules::access::Verdict};
+use sites::{ResolvedSite, rules::access::AccessVerdict};
 use state::{Services, pages::Delivery};
 use upstream::shield::page_files::{FileKind, PageFile};
 
@@ -67,7 +67,7 @@ impl SiteRequest {
         // An access service decides for each URL.
         let needs_service = (self.site.access.selected(decisions.checks))
             .any(|(_, rule)| rule.written.authenticates());
-        let is_served = decisions.verdict == Verdict::Serve
+        let is_served = decisions.verdict == AccessVerdict::Serve
             && !needs_service
             && !decisions.bypasses
             && (!decisions.checks.is_private || decisions.checks == page.checks);

@@ -7,7 +7,7 @@ use cache::entry::{Body, Entry};
 use cluster::object::manifest::{Manifest, PIECE_BYTES, PieceHash, content_hash};
 use http::{HeaderMap, Uri};
 use runtime::request_error::{Kind, ServeError};
-use sites::rules::{CompiledSite, access::Verdict};
+use sites::rules::{CompiledSite, access::AccessVerdict};
 use state::Services;
 use tracing::{debug, info};
 use upstream::shield::protocol;
@@ -26,14 +26,14 @@ impl TakedownCheck {
     pub(crate) fn check_request(
         &self,
         request: &SiteRequest,
-        verdict: Verdict,
+        verdict: AccessVerdict,
     ) -> Result<(), ServeError> {
         match verdict {
-            Verdict::Serve => Ok(()),
-            Verdict::TooLong => Err(ServeError::new(Kind::TargetTooLong, "ambiguous path")),
-            Verdict::Maintenance => Err(ServeError::new(Kind::Maintenance, "")),
-            Verdict::TakenDown { index } => Err(self.takedown_error(request, index)),
-            Verdict::Deny { status, rule } => {
+            AccessVerdict::Serve => Ok(()),
+            AccessVerdict::TooLong => Err(ServeError::new(Kind::TargetTooLong, "ambiguous path")),
+            AccessVerdict::Maintenance => Err(ServeError::new(Kind::Maintenance, "")),
+            AccessVerdict::TakenDown { index } => Err(self.takedown_error(request, index)),
+            AccessVerdict::Deny { status, rule } => {
                 let kind = match status {
                     451 => Kind::Blocked,
                     _ => Kind::Denied,
@@ -50,9 +50,11 @@ impl TakedownCheck {
     /// Fails if the URL is taken down.
     pub(crate) fn check_node_request(&self, request: &SiteRequest) -> Result<(), ServeError> {
         match request.decisions.verdict {
-            Verdict::TakenDown { index } => Err(self.takedown_error(request, index)),
-            Verdict::TooLong => self.check_request(request, Verdict::TooLong),
-            Verdict::Serve | Verdict::Maintenance | Verdict::Deny { .. } => Ok(()),
+            AccessVerdict::TakenDown { index } => Err(self.takedown_error(request, index)),
+            AccessVerdict::TooLong => self.check_request(request, AccessVerdict::TooLong),
+            AccessVerdict::Serve | AccessVerdict::Maintenance | AccessVerdict::Deny { .. } => {
+                Ok(())
+            }
         }
     }
 

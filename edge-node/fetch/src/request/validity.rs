@@ -7,7 +7,7 @@ use cache::{
     key::{self},
     tiers::changes::Doubts,
 };
-use cluster::{object::key::Key, purge::Verdict, timeouts};
+use cluster::{object::key::Key, purge::PurgeEffect, timeouts};
 use http::{HeaderMap, HeaderValue, header};
 use sites::rules::CompiledSite;
 use state::purges::{PurgeSubject, Purges};
@@ -80,7 +80,7 @@ impl SiteRequest {
         let verdict = || (self.validity.purges).combined_verdict(self.url().named(), entry);
         match self.validity(entry) {
             Validity::Good => Validity::Good,
-            Validity::Unsure if verdict() == Verdict::Valid => Validity::Good,
+            Validity::Unsure if verdict() == PurgeEffect::Valid => Validity::Good,
             _ => Validity::Gone,
         }
     }

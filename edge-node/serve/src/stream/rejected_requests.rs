@@ -38,7 +38,7 @@ const TOO_LARGE: &[u8] = b"header_list_way_too_large";
 #[derive(Debug, Default)]
 pub(super) struct RejectedRequests {
     /// Rejections found since the last comparison with the service's request count.
-    refusals: Vec<Refusal>,
+    refusals: Vec<RejectedStreams>,
     /// The poll (turn) of the connection's task in which the rejections were found.
     turn: u64,
     /// Number of requests that the service will never get and that are already accounted for.
@@ -46,7 +46,7 @@ pub(super) struct RejectedRequests {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
+enum RejectedStreams {
     /// A rejection of one request.
     One(Kind),
     /// A rejection of all requests that h2 still had, because the connection ends.
@@ -73,19 +73,21 @@ impl RejectedRequests {
             let refusal = match kind {
                 HEADERS if flags & END_STREAM != 0 && is_bare_431(payload) => {
                     responded_stream = Some(stream);
-                    Some(Refusal::One(Kind::HeadTooLarge))
+                    Some(RejectedStreams::One(Kind::HeadTooLarge))
                 }
                 // h2 also resets the stream after its own 431 if a request body would follow; do not count that request
                 // twice.
                 RST_STREAM if responded_stream != Some(stream) => match code(payload) {
-                    Some(PROTOCOL_ERROR) => Some(Refusal::One(Kind::BadHead)),
-                    Some(REFUSED_STREAM) => Some(Refusal::Later),
+                    Some(PROTOCOL_ERROR) => Some(RejectedStreams::One(Kind::BadHead)),
+                    Some(REFUSED_STREAM) => Some(RejectedStreams::Later),
                     _ => None,
                 },
-                GOAWAY if payload.ends_with(TOO_LARGE) => Some(Refusal::Rest(Kind::HeadTooLarge)),
+                GOAWAY if payload.ends_with(TOO_LARGE) => {
+                    Some(RejectedStreams::Rest(Kind::HeadTooLarge))
+                }
                 GOAWAY => match payload.get(4..).and_then(code) {
                     Some(PROTOCOL_ERROR | FRAME_SIZE_ERROR | COMPRESSION_ERROR) => {
-                        Some(Refusal::Rest(Kind::BadHead))
+                        Some(RejectedStreams::Rest(Kind::BadHead))
                     }
                     _ => None,
                 },
@@ -106,9 +108,9 @@ impl RejectedRequests {
         let mut refused = Vec::new();
         for refusal in mem::take(&mut self.refusals) {
             let (count, kind) = match refusal {
-                Refusal::One(kind) => (missing.min(1), Some(kind)),
-                Refusal::Rest(kind) => (missing, Some(kind)),
-                Refusal::Later => (missing.min(1), None),
+                RejectedStreams::One(kind) => (missing.min(1), Some(kind)),
+                RejectedStreams::Rest(kind) => (missing, Some(kind)),
+                RejectedStreams::Later => (missing.min(1), None),
             };
             missing -= count;
             self.settled += count;

@@ -70,7 +70,7 @@ pub struct AccessRequest<'a> {
 
 /// Why an access rule refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AccessRefusal {
     /// The visitor must wait this long.
     Limited(Duration),
     /// The visitor must solve a challenge of this difficulty.
@@ -81,7 +81,7 @@ pub enum Refusal {
     Other(Kind),
 }
 
-impl Refusal {
+impl AccessRefusal {
     /// Returns the kind of error that the visitor gets.
     pub fn kind(self) -> Kind {
         match self {
@@ -115,7 +115,7 @@ pub(super) struct Substitute<'a> {
 
 /// The decision of a site's rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AccessVerdict {
     /// The request is served, if it passes its [`Checks`].
     #[default]
     Serve,
@@ -213,7 +213,7 @@ impl AccessList {
         visit: AccessRequest<'_>,
         substitute: Option<&Substitute<'_>>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
-    ) -> (Verdict, Checks) {
+    ) -> (AccessVerdict, Checks) {
         let mut checks = Checks::default();
         // The servers for which an `allow` rule has ended the list: for this visitor, and for everybody.
         let mut allowed = Servers::None;
@@ -253,7 +253,7 @@ impl AccessList {
             if rule.written.action == Action::Deny {
                 let status = rule.written.denied_with();
                 return (
-                    Verdict::Deny {
+                    AccessVerdict::Deny {
                         status,
                         rule: index,
                     },
@@ -262,7 +262,7 @@ impl AccessList {
             }
             checks.rules |= 1 << index;
         }
-        (Verdict::Serve, checks)
+        (AccessVerdict::Serve, checks)
     }
 
     /// Returns the rules in `checks`, each with its index.
@@ -559,7 +559,7 @@ origins = ['http://o']
             headers: &HeaderMap::new(),
         };
         match rules.evaluate(visit, None, country).0 {
-            Verdict::Deny { status, rule } => Some((status, rule + 1)),
+            AccessVerdict::Deny { status, rule } => Some((status, rule + 1)),
             _ => None,
         }
     }
@@ -654,6 +654,6 @@ origins = ['http://o']
             headers: &HeaderMap::new(),
         };
         let never = |_| panic!("the country must not be looked up");
-        assert_eq!(rules.evaluate(visit, None, never).0, Verdict::Serve);
+        assert_eq!(rules.evaluate(visit, None, never).0, AccessVerdict::Serve);
     }
 }

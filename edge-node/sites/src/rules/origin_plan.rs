@@ -14,7 +14,7 @@ use upstream::origin::SiteOrigins;
 
 use super::{
     CompiledSite,
-    access::{AccessRequest, Checks, Substitute, Verdict},
+    access::{AccessRequest, AccessVerdict, Checks, Substitute},
     by_path::{CompiledRule, PathSettings},
     navigation::has_extension,
     path::PathForms,
@@ -208,7 +208,7 @@ impl CompiledSite {
         visit: AccessRequest<'_>,
         choose: fn(OriginPlan) -> Option<OriginTarget>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
-    ) -> Option<(Verdict, Checks)> {
+    ) -> Option<(AccessVerdict, Checks)> {
         if !self.protects_substitutes || self.redirects.find_redirect(visit.url).is_some() {
             return None;
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::header;
-use sites::{plan::Action, public_endpoints::SchemeDecision, rules::access::Verdict};
+use sites::{plan::Action, public_endpoints::SchemeDecision, rules::access::AccessVerdict};
 use upstream::origin::SiteOrigins;
 
 use super::{KeyedRequest, Reasons};
@@ -60,12 +60,16 @@ impl KeyedRequest<'_> {
                 "plain HTTP is redirected before the cache lookup; use the https:// URL",
             ),
             Action::Refuse => match self.plan.decisions.verdict {
-                Verdict::TooLong => own(
+                AccessVerdict::TooLong => own(
                     "rejected with 414",
                     "a path with escapes or dot segments may have 8 KiB",
                 ),
-                Verdict::Maintenance => own("rejected with 503", "the site is in maintenance"),
-                Verdict::TakenDown { .. } | Verdict::Deny { .. } | Verdict::Serve => cached,
+                AccessVerdict::Maintenance => {
+                    own("rejected with 503", "the site is in maintenance")
+                }
+                AccessVerdict::TakenDown { .. }
+                | AccessVerdict::Deny { .. }
+                | AccessVerdict::Serve => cached,
             },
             Action::Preflight(_) => own(
                 "204 from this node",
@@ -125,7 +129,7 @@ impl KeyedRequest<'_> {
         let fallback = plan.fallback.filter(|_| plan.redirect.is_none());
         let targets = [plan.page, plan.directory, fallback].into_iter().flatten();
         why.extend(targets.map(|to| format!("after a 404, the origin gets {}", to.uri)));
-        if let (Verdict::Deny { rule, .. }, _) = self.plan.decisions.fallback {
+        if let (AccessVerdict::Deny { rule, .. }, _) = self.plan.decisions.fallback {
             why.push(format!("access rule {} denies the fallback", rule + 1));
         }
         why.extend(plan.redirect.map(|line| {

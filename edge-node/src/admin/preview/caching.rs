@@ -8,7 +8,7 @@ use cache::{
     policy::credentials::{self, is_credential},
 };
 use http::{HeaderMap, StatusCode, header};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::change::{Change, Finding};
 use crate::admin::replay::{Exchange, Handling};
@@ -55,7 +55,7 @@ pub(super) fn compare(change: &Change, guests: &GuestResponses<'_>) -> Option<Fi
         let result = format!("share one cached response, whatever their parameter {name} says");
         return Some(Finding::harmful(result));
     }
-    let was_hit = matches!(sample.outcome, Outcome::Hit | Outcome::Stale);
+    let was_hit = matches!(sample.outcome, RequestOutcome::Hit | RequestOutcome::Stale);
     (was_hit && !stays_cached && is_cached(&change.before, own))
         .then(|| Finding::notable("go to the origin instead of the cache"))
 }

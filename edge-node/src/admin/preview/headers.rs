@@ -3,7 +3,7 @@
 use cache::policy::{CacheControl, credentials::is_credential};
 use http::{HeaderMap, HeaderName, header};
 use sites::rules::headers::Variables;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::change::{Change, Finding};
 use crate::admin::replay::{Exchange, Handling, header_text, media_type};
@@ -60,7 +60,7 @@ pub(super) fn edited(
 /// Finds a credential, or the type of a body, that the origin would no longer get.
 fn lost_request_header(change: &Change) -> Option<Finding> {
     let exchange = &change.exchange;
-    if exchange.sample.outcome != Outcome::Pass || !exchange.is_dynamic() {
+    if exchange.sample.outcome != RequestOutcome::Pass || !exchange.is_dynamic() {
         return None;
     }
     let key = &change.before.site.key;

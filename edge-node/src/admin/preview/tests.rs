@@ -5,7 +5,7 @@ use cluster::{
     wire::{Preview, Severity},
 };
 use sites::public_endpoints::{PublicEndpoints, PublicEndpointsParts};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::*;
 use crate::telemetry::records::recent::{Sample, Weighted};
@@ -37,7 +37,7 @@ fn traffic() -> Vec<Sample> {
             &[HTML, ("cache-control", "max-age=60")],
         ),
         Sample {
-            outcome: Outcome::Hit,
+            outcome: RequestOutcome::Hit,
             ..Sample::example("GET", "/assets/a.css?v=1", &[chrome], &css)
         },
         Sample::example("GET", "/", &member, &[HTML, PRIVATE]),
@@ -325,10 +325,10 @@ fn a_rule_that_needs_missing_data_is_not_checked() {
 fn only_cache_hits_without_a_query_are_tried() {
     let mut samples = [traffic(), traffic()].concat();
     for (target, outcome) in [
-        ("/hit", Outcome::Hit),
-        ("/api/stale", Outcome::Stale),
-        ("/miss", Outcome::Miss),
-        ("/revalidated", Outcome::Revalidated),
+        ("/hit", RequestOutcome::Hit),
+        ("/api/stale", RequestOutcome::Stale),
+        ("/miss", RequestOutcome::Miss),
+        ("/revalidated", RequestOutcome::Revalidated),
     ] {
         samples.push(Sample {
             outcome,
@@ -360,7 +360,7 @@ fn a_request_whose_origin_depends_on_an_unknown_header_value_is_not_tried() {
         ("/other", &[("x-v", "b")], true),
     ] {
         let sample = Sample {
-            outcome: Outcome::Hit,
+            outcome: RequestOutcome::Hit,
             ..Sample::example("GET", target, headers, &[HTML])
         };
         let Comparison { report, trials } = compare(rule, &after, vec![sample]);

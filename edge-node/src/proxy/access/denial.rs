@@ -4,19 +4,19 @@ use bytes::Bytes;
 use fetch::SiteRequest;
 use http::Response;
 use runtime::request_error::ServeError;
-use sites::rules::access::Refusal;
+use sites::rules::access::AccessRefusal;
 
 /// The reason why a request is refused. It is the cause of the visitor's error, whose response it shapes.
 #[derive(Debug, thiserror::Error)]
 #[error("{refusal:?}")]
 pub(in crate::proxy) struct Denial {
-    pub refusal: Refusal,
+    pub refusal: AccessRefusal,
     /// The response with which an access service has refused the request.
     pub response: Option<Box<Response<Bytes>>>,
 }
 
-impl From<Refusal> for Denial {
-    fn from(refusal: Refusal) -> Self {
+impl From<AccessRefusal> for Denial {
+    fn from(refusal: AccessRefusal) -> Self {
         Self {
             refusal,
             response: None,

@@ -22,10 +22,10 @@ const HEADER_BYTES: usize = 128;
 pub(in crate::proxy) type Key = [u8; 32];
 
 /// The remembered permissions of all sites.
-pub(in crate::proxy) struct Permissions(Cache<Key, Outcome, Bytes>);
+pub(in crate::proxy) struct Permissions(Cache<Key, PermissionResult, Bytes>);
 
 /// The result of a check, for the requests that have waited for it. Only a permission stays in the table.
-type Outcome = Result<Option<Arc<Permission>>, ServiceError>;
+type PermissionResult = Result<Option<Arc<Permission>>, ServiceError>;
 
 struct Permission {
     identity: HeaderMap,
@@ -37,8 +37,8 @@ struct Permission {
 #[derive(Clone)]
 struct Bytes;
 
-impl Weighter<Key, Outcome> for Bytes {
-    fn weight(&self, _: &Key, outcome: &Outcome) -> u64 {
+impl Weighter<Key, PermissionResult> for Bytes {
+    fn weight(&self, _: &Key, outcome: &PermissionResult) -> u64 {
         let values = outcome
             .iter()
             .flatten()
@@ -64,7 +64,8 @@ impl Permissions {
     ) -> Result<Decision, ServiceError> {
         let is_valid =
             |one: &Permission| Instant::now() < one.until && one.site.as_ptr() == Arc::as_ptr(site);
-        let is_useless = |outcome: &Outcome| !matches!(outcome, Ok(Some(one)) if is_valid(one));
+        let is_useless =
+            |outcome: &PermissionResult| !matches!(outcome, Ok(Some(one)) if is_valid(one));
         self.0.remove_if(&key, is_useless);
         let leader = match self.0.get_value_or_guard_async(&key).await {
             Ok(outcome) => {

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use runtime::request_error::{Kind, ServeError};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use upstream::origin::OriginBody;
 
 use crate::proxy::{Proxy, receive::gate::Gate, respond::body::Payload};
@@ -84,9 +84,9 @@ impl Proxy {
         if let Some(trace) = response
             .body_mut()
             .trace_mut()
-            .filter(|trace| trace.outcome == Outcome::Hit)
+            .filter(|trace| trace.outcome == RequestOutcome::Hit)
         {
-            trace.outcome = Outcome::Revalidated;
+            trace.outcome = RequestOutcome::Revalidated;
         }
         self.state.compressor.compress(request, &mut response);
         Ok(Some(response))

@@ -10,7 +10,7 @@ use serve::{
     visitor::Visitor,
 };
 use sites::forward;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::{FastProxy, RequestTime, hit::Hit, host_context::HostContext};
 use crate::telemetry::records::{Completion, Draft, Head, Records};
@@ -38,8 +38,8 @@ impl FastProxy {
         let metrics = &self.services().metrics;
         let context = hit.context;
         let waited = received.at.elapsed();
-        metrics.observe_duration(Outcome::Hit, waited);
-        context.metrics.request(Outcome::Hit, status, waited);
+        metrics.observe_duration(RequestOutcome::Hit, waited);
+        context.metrics.request(RequestOutcome::Hit, status, waited);
         let country = (self.proxy).country(&context.sites, connection, hit.visitor.address);
         metrics.count_response(status, protocol, country.as_deref());
         HitRecord {
@@ -72,7 +72,7 @@ impl HitRecord {
             bytes,
             is_truncated: bytes < self.length,
             is_broken: false,
-            outcome: Outcome::Hit,
+            outcome: RequestOutcome::Hit,
             source,
             detail: "",
             country: self.country.as_ref().map(|country| &*country.code),

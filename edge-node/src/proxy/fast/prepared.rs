@@ -12,7 +12,7 @@ use cache::{
     coding::choice,
     deliver::{
         self, Content,
-        conditional::{self, Verdict},
+        conditional::{self, Preconditions},
         range::{self, Ranges},
     },
     entry::{Body, CompressionResult, PreparedHead, PreparedScope},
@@ -88,17 +88,17 @@ impl FastProxy {
             return Some((stored.status, head.clone(), 0..end));
         }
         match conditional::evaluate(headers, stored.status, &stored.headers) {
-            Verdict::NotModified => {
+            Preconditions::NotModified => {
                 return Some((StatusCode::NOT_MODIFIED, not_modified(hit, prepared), 0..0));
             }
-            Verdict::Proceed if *method == Method::GET && stored.status == StatusCode::OK => {
+            Preconditions::Proceed if *method == Method::GET && stored.status == StatusCode::OK => {
                 let length = entry.length()?;
                 if let Ranges::One(range) = range::requested(headers, &stored.headers, length) {
                     range::write_headers(&range, length, out);
                     return Some((StatusCode::PARTIAL_CONTENT, partial(prepared), range));
                 }
             }
-            Verdict::Proceed | Verdict::PreconditionFailed => {}
+            Preconditions::Proceed | Preconditions::PreconditionFailed => {}
         }
         let plan = deliver::plan(method, headers, entry, hit.permit, hit.now_ms);
         let range = match plan.content {

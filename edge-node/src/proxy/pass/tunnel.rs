@@ -15,7 +15,7 @@ use http::{HeaderName, Response, StatusCode, Uri, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use runtime::{net::BoxStream, request_error::ServeError};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{oneshot, watch},
@@ -70,7 +70,7 @@ impl Proxy {
         for (name, value) in kept.into_iter().flatten() {
             headers.insert(name, value);
         }
-        let mut trace = Trace::of(site_request, Outcome::Pass, Source::Origin, status);
+        let mut trace = Trace::of(site_request, RequestOutcome::Pass, Source::Origin, status);
         trace.tunnel = Some(tunnel);
         let mut response = build_response(status, headers, Payload::empty(trace));
         *response.extensions_mut() = std::mem::take(origin_response.extensions_mut());

@@ -16,7 +16,7 @@ use serve::{
     preamble::{Handshake, HandshakeObserver},
 };
 use sites::Sites;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use tokio::time::Instant;
 
 use crate::{
@@ -168,7 +168,7 @@ impl HandshakeObserver for Proxy {
         };
         let in_flight = self.start_accounting_unparsed(protocol, from, "", line);
         let status = StatusCode::BAD_REQUEST;
-        let trace = Trace::new(Outcome::Error, Source::Memory, status);
+        let trace = Trace::new(RequestOutcome::Error, Source::Memory, status);
         let mut response = Response::new(Payload::empty(trace));
         *response.status_mut() = status;
         in_flight.attach_to(&mut response, &self.services().me);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use cache::Source;
 use cluster::certificate::acme::ACME_CHALLENGE_PATH;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use crate::proxy::{
     Proxy,
@@ -34,7 +34,7 @@ impl Proxy {
         let text =
             certificates.acme_challenge_response(&selected.site.config, &selected.host, path)?;
         tracing::info!(host, "responded to ACME challenge");
-        let trace = Trace::new(Outcome::Hit, Source::Memory, StatusCode::OK);
+        let trace = Trace::new(RequestOutcome::Hit, Source::Memory, StatusCode::OK);
         let length = text.len();
         let body = match *request.method() {
             Method::HEAD => Bytes::new(),

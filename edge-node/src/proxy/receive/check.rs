@@ -10,7 +10,7 @@ use runtime::request_error::Kind;
 use serve::body::RequestBody;
 use sites::{
     forward,
-    rules::access::{AccessRule, Refusal},
+    rules::access::{AccessRefusal, AccessRule},
 };
 use tokio::time::Instant;
 use tracing::debug;
@@ -68,7 +68,7 @@ impl Proxy {
             Some(body) => {
                 let deadline = Instant::now() + self.state.upload.load().idle_timeout;
                 let start = body.peek(bytes_max, deadline).await;
-                start.map_err(|_| Refusal::Other(Kind::RequestBody))?
+                start.map_err(|_| AccessRefusal::Other(Kind::RequestBody))?
             }
             None => Bytes::new(),
         };
@@ -86,7 +86,7 @@ impl Proxy {
         cookies: &mut Vec<HeaderValue>,
     ) -> Result<HeaderMap, Denial> {
         let service = rule.written.service.as_ref();
-        let service = service.ok_or(Refusal::Other(Kind::Internal))?;
+        let service = service.ok_or(AccessRefusal::Other(Kind::Internal))?;
         let mut check = Check {
             proxy: self,
             rule,
@@ -103,7 +103,7 @@ impl Proxy {
             headers,
         };
         let readings = check.other_readings(subject);
-        let readings = readings.ok_or(Refusal::Other(Kind::AmbiguousPath))?;
+        let readings = readings.ok_or(AccessRefusal::Other(Kind::AmbiguousPath))?;
         let mut result = "remembered";
         let deciding = async {
             result = "allowed";
@@ -365,7 +365,7 @@ impl Check<'_> {
             Ok(Decision::Ban) => Kind::Denied,
             Ok(Decision::Respond(response)) => {
                 return Err(Denial {
-                    refusal: Refusal::Other(Kind::ServiceRefusal),
+                    refusal: AccessRefusal::Other(Kind::ServiceRefusal),
                     response: Some(response),
                 });
             }
@@ -376,6 +376,6 @@ impl Check<'_> {
             Err(ServiceError::Undecided) => Kind::Undecided,
             Err(ServiceError::Busy) => Kind::Overloaded,
         };
-        Err(Refusal::Other(kind).into())
+        Err(AccessRefusal::Other(kind).into())
     }
 }

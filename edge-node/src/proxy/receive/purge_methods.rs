@@ -21,7 +21,7 @@ use runtime::{
 };
 use serve::{Connection, body::RequestBody, visitor::VisitorSource};
 use sites::Sites;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 use tokio::time::{Duration, Instant, sleep, timeout};
 use upstream::control_plane::submit_purge::SubmitPurgeError;
 
@@ -91,8 +91,8 @@ impl Proxy {
             }
         };
         let outcome = match status {
-            StatusCode::OK => Outcome::Pass,
-            _ => Outcome::Error,
+            StatusCode::OK => RequestOutcome::Pass,
+            _ => RequestOutcome::Error,
         };
         let mut trace = Trace::new(outcome, Source::Memory, status);
         trace.request_line = request_line;

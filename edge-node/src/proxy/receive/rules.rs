@@ -14,12 +14,12 @@ use serve::body::RequestBody;
 use sites::{
     plan::RuleDecisions,
     rules::{
-        access::{Checks, Verdict},
+        access::{AccessVerdict, Checks},
         by_path::CompiledResponse,
         origin_plan::redirect_headers,
     },
 };
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::plain_http::https_redirect;
 use crate::proxy::{
@@ -110,7 +110,7 @@ impl Proxy {
     async fn check_access(
         &self,
         request: &SiteRequest,
-        verdict: Verdict,
+        verdict: AccessVerdict,
         checks: Checks,
         body: &mut Option<RequestBody>,
         cookies: &mut Vec<HeaderValue>,
@@ -148,7 +148,7 @@ impl Proxy {
     pub(in crate::proxy) async fn check_fallback(
         &self,
         request: &SiteRequest,
-        verdict: Verdict,
+        verdict: AccessVerdict,
         checks: Checks,
         cookies: &mut Vec<HeaderValue>,
     ) -> Result<(), ServeError> {
@@ -185,7 +185,7 @@ impl Proxy {
             ..self.cache_status(Handling::Generated)
         }
         .append_to(&mut headers);
-        let trace = Trace::of(request, Outcome::Pass, Source::Memory, status);
+        let trace = Trace::of(request, RequestOutcome::Pass, Source::Memory, status);
         build_response(status, headers, Payload::empty(trace))
     }
 }

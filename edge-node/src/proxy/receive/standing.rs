@@ -3,7 +3,7 @@
 use fetch::{Navigation, SiteRequest};
 use http::{HeaderMap, HeaderValue, Response, header};
 use runtime::request_error::{Kind, ServeError};
-use sites::rules::access::Refusal;
+use sites::rules::access::AccessRefusal;
 use upstream::origin::overload::standing::{Claim, Standing};
 
 use crate::proxy::{
@@ -88,7 +88,7 @@ impl Proxy {
         let cookie = request.client.claim_cookie;
         match &result {
             Err(error) if error.kind == Kind::OriginOverloaded && claim.may_be_challenged() => {
-                let denial = Denial::from(Refusal::OverloadChallenge);
+                let denial = Denial::from(AccessRefusal::OverloadChallenge);
                 return Err(ServeError::new(Kind::Challenge, &error.detail).with_cause(denial));
             }
             // A person who tries again then ranks above the addresses that come only once.

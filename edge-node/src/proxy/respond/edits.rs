@@ -9,7 +9,7 @@ use runtime::request_error::{Kind, ServeError};
 use sites::{
     plan::Action,
     rules::{
-        access::Refusal, headers::set, navigation::accepts_html, response_edits::make_private,
+        access::AccessRefusal, headers::set, navigation::accepts_html, response_edits::make_private,
     },
 };
 
@@ -73,11 +73,14 @@ impl Proxy {
             edit_for_link(request, link, headers);
         }
         let (name, value) = match (refusal, error.map(|error| error.kind)) {
-            (Some(Refusal::Limited(wait)), _) => (
+            (Some(AccessRefusal::Limited(wait)), _) => (
                 header::RETRY_AFTER,
                 (wait.as_millis().div_ceil(1000) as u64).max(1).into(),
             ),
-            (Some(refusal @ (Refusal::Challenge(_) | Refusal::OverloadChallenge)), _) => {
+            (
+                Some(refusal @ (AccessRefusal::Challenge(_) | AccessRefusal::OverloadChallenge)),
+                _,
+            ) => {
                 if let Some(navigation) = &request.client.navigation {
                     (self.state.access.reloads).expect(navigation, self.services().now());
                     if let Some(cookie) = navigation.challenge_cookie.clone() {
@@ -89,7 +92,7 @@ impl Proxy {
                     header::REFERRER_POLICY,
                     HeaderValue::from_static("same-origin"),
                 );
-                if matches!(refusal, Refusal::OverloadChallenge) {
+                if matches!(refusal, AccessRefusal::OverloadChallenge) {
                     headers.insert(header::REFRESH, refresh(request.sent_target()));
                 }
                 (header::CONTENT_SECURITY_POLICY, CHALLENGE_POLICY)
@@ -111,7 +114,7 @@ impl Proxy {
         request: &SiteRequest,
         response: &mut Response<Payload>,
         error: Option<&ServeError>,
-        refusal: Option<Refusal>,
+        refusal: Option<AccessRefusal>,
     ) {
         let has_fixed_body = error.is_none()
             && matches!(&request.action, Action::Respond(fixed) if !fixed.body.is_empty());

@@ -17,7 +17,7 @@ use cache::{Source, policy::media::MediaFile};
 use cluster::wire::{HEALTH_PROBLEMS_MAX, Regression, UrlTag, VisitorTag};
 use quick_cache::unsync::Cache;
 use settings::host::without_port;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use self::series::{Distinct, Failure, MissingFile, Series};
 use super::Record;
@@ -68,7 +68,7 @@ pub(super) struct Attempt<'a> {
     pub agent: &'a [u8],
     pub address: Option<IpAddr>,
     pub status: u16,
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
     pub is_from_peer: bool,
     pub has_tls: bool,
     /// The number of requests that this one stands for.
@@ -87,7 +87,7 @@ struct Hashes {
 impl<'a> Attempt<'a> {
     /// Returns the attempt in a record, if it says anything about what visitors get.
     pub(super) fn of(record: &Record<'a>, weight: u64) -> Option<Self> {
-        let is_own = record.outcome == Outcome::Error;
+        let is_own = record.outcome == RequestOutcome::Error;
         let counts = match record.status {
             // This node's own redirects, as to HTTPS, work whatever is broken behind them.
             200..400 => !is_own,
@@ -121,7 +121,7 @@ impl<'a> Attempt<'a> {
             agent: b"",
             address: None,
             status: 421,
-            outcome: Outcome::Error,
+            outcome: RequestOutcome::Error,
             is_from_peer: false,
             has_tls: true,
             weight: 1,
@@ -141,7 +141,7 @@ impl<'a> Attempt<'a> {
     }
 
     const fn is_hit(&self) -> bool {
-        matches!(self.outcome, Outcome::Hit | Outcome::Stale)
+        matches!(self.outcome, RequestOutcome::Hit | RequestOutcome::Stale)
     }
 }
 
@@ -229,7 +229,7 @@ impl Regressions {
         }
         let all = self.series.entry(host.clone()).or_default();
         all.retain(|series| series.is_current(now_ms));
-        let is_from_origin = attempt.outcome != Outcome::Error;
+        let is_from_origin = attempt.outcome != RequestOutcome::Error;
         let position = all
             .iter()
             .position(|series| series.has_kind(attempt.status, is_from_origin));
@@ -290,7 +290,7 @@ mod tests {
         regressions.current(at_ms).into_iter().next()
     }
 
-    fn get(path: &str, status: u16, outcome: Outcome) -> Attempt<'_> {
+    fn get(path: &str, status: u16, outcome: RequestOutcome) -> Attempt<'_> {
         Attempt {
             site: "www",
             path,
@@ -302,19 +302,19 @@ mod tests {
 
     #[test]
     fn only_frequent_errors_for_urls_that_have_stopped_working_are_reported() {
-        let page = get("/posts/1", 200, Outcome::Pass);
-        let other = get("/about", 200, Outcome::Pass);
-        let hit = get("/a.css", 200, Outcome::Hit);
+        let page = get("/posts/1", 200, RequestOutcome::Pass);
+        let other = get("/about", 200, RequestOutcome::Pass);
+        let hit = get("/a.css", 200, RequestOutcome::Hit);
         let from_peer = Attempt {
             is_from_peer: true,
-            ..get("/posts/3", 200, Outcome::Miss)
+            ..get("/posts/3", 200, RequestOutcome::Miss)
         };
-        let gone = get("/posts/22", 404, Outcome::Miss);
-        let old = get("/a.css", 404, Outcome::Miss);
-        let denied = get("/posts/1", 403, Outcome::Error);
-        let scan = get("/.env", 404, Outcome::Miss);
-        let listing = get("/posts/", 404, Outcome::Miss);
-        let handshake = get("", 421, Outcome::Error);
+        let gone = get("/posts/22", 404, RequestOutcome::Miss);
+        let old = get("/a.css", 404, RequestOutcome::Miss);
+        let denied = get("/posts/1", 403, RequestOutcome::Error);
+        let scan = get("/.env", 404, RequestOutcome::Miss);
+        let listing = get("/posts/", 404, RequestOutcome::Miss);
+        let handshake = get("", 421, RequestOutcome::Error);
         let plain = Attempt {
             has_tls: false,
             ..page
@@ -364,9 +364,10 @@ mod tests {
             };
             let failure = Attempt {
                 address,
-                ..get("/2", status, Outcome::Pass)
+                ..get("/2", status, RequestOutcome::Pass)
             };
-            let requests = by(served, get("/1", 200, Outcome::Pass)).chain(by(refused, failure));
+            let requests =
+                by(served, get("/1", 200, RequestOutcome::Pass)).chain(by(refused, failure));
             let found = reported(requests).unwrap().has_most_clients;
             assert_eq!(found, expected, "{served} {refused} {status}");
         }
@@ -380,8 +381,8 @@ mod tests {
             (stream, 403, true),
             (["/a", "/b", "/c"], 404, true),
         ] {
-            let requests =
-                [200, status].map(|status| paths.map(|path| get(path, status, Outcome::Pass)));
+            let requests = [200, status]
+                .map(|status| paths.map(|path| get(path, status, RequestOutcome::Pass)));
             let found = reported(requests.concat()).unwrap();
             assert_eq!(found.has_many_urls, expected, "{paths:?} {status}");
         }

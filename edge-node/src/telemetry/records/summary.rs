@@ -351,7 +351,7 @@ mod tests {
     use serve::{connection::protocol::Protocol, visitor::Scheme};
 
     use super::*;
-    use state::metrics::Outcome;
+    use state::metrics::RequestOutcome;
 
     fn record<'a>(target: &'a str, status: u16, referer: &'a str) -> Record<'a> {
         Record {
@@ -370,7 +370,7 @@ mod tests {
             bytes: 10,
             is_truncated: false,
             is_broken: false,
-            outcome: Outcome::Hit,
+            outcome: RequestOutcome::Hit,
             source: Source::Memory,
             detail: "",
             referer: referer.as_bytes(),

@@ -4,7 +4,7 @@ use runtime::label;
 
 label! {
     /// The outcome of a request.
-    pub enum Outcome {
+    pub enum RequestOutcome {
         /// Served from a fresh cached object.
         Hit = "hit",
         /// Served from a stale cached object, as allowed by a directive or after an error.

@@ -15,7 +15,7 @@ use cluster::wire::{LatencyHistogram, Traffic};
 use http::StatusCode;
 use runtime::sync::locked;
 
-use super::{Metrics, Outcome, SiteMetrics, as_i64};
+use super::{Metrics, RequestOutcome, SiteMetrics, as_i64};
 
 /// Request counts by status class and time to first byte. One counter covers both, because every additional counter
 /// slows down each hit.
@@ -68,10 +68,10 @@ impl SiteMetrics {
     /// Returns the number of requests that the cache has served.
     pub fn hits(&self) -> u64 {
         let outcomes = [
-            Outcome::Hit,
-            Outcome::Stale,
-            Outcome::Revalidated,
-            Outcome::Collapsed,
+            RequestOutcome::Hit,
+            RequestOutcome::Stale,
+            RequestOutcome::Revalidated,
+            RequestOutcome::Collapsed,
         ];
         outcomes
             .map(|outcome| self.requests[outcome as usize].get())
@@ -80,10 +80,10 @@ impl SiteMetrics {
     }
 
     fn traffic(&self) -> Traffic {
-        let requests = |outcome: Outcome| self.requests[outcome as usize].get();
+        let requests = |outcome: RequestOutcome| self.requests[outcome as usize].get();
         let bytes = |source: Source| self.bytes[source as usize].get();
         let mut traffic = Traffic {
-            requests: Outcome::ALL.into_iter().map(requests).sum(),
+            requests: RequestOutcome::ALL.into_iter().map(requests).sum(),
             hits: self.hits(),
             broken: self.broken.load(Ordering::Relaxed),
             memory: bytes(Source::Memory),
@@ -114,11 +114,11 @@ mod tests {
         let metrics = Metrics::new();
         let site = metrics.site("a");
         for (outcome, status, ms) in [
-            (Outcome::Hit, 200, 0),
-            (Outcome::Stale, 304, 1),
-            (Outcome::Miss, 206, 40),
-            (Outcome::Error, 503, 5_000),
-            (Outcome::Aborted, 499, 7),
+            (RequestOutcome::Hit, 200, 0),
+            (RequestOutcome::Stale, 304, 1),
+            (RequestOutcome::Miss, 206, 40),
+            (RequestOutcome::Error, 503, 5_000),
+            (RequestOutcome::Aborted, 499, 7),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             site.request(outcome, status, Duration::from_millis(ms));

@@ -121,7 +121,7 @@ pub(super) fn prepare(
 pub(super) mod tests {
     use std::{fs, path::Path, sync::Arc};
 
-    use cluster::purge::{Scope, Verdict};
+    use cluster::purge::{PurgeEffect, Scope};
     use http::HeaderMap;
     use runtime::clock::Clock;
 
@@ -173,7 +173,7 @@ pub(super) mod tests {
             target,
             rules: &Default::default(),
         };
-        purges.verdict(subject, &HeaderMap::new(), as_of) == Verdict::Purged
+        purges.verdict(subject, &HeaderMap::new(), as_of) == PurgeEffect::Purged
     }
 
     #[tokio::test]

@@ -6,7 +6,7 @@
 
 use std::sync::{PoisonError, atomic::Ordering};
 
-use cluster::purge::{Canonicalizer, Position, PurgeTable, Record, Step, Verdict};
+use cluster::purge::{Canonicalizer, Position, PurgeEffect, PurgeTable, Record, Step};
 use http::HeaderMap;
 use runtime::task::spawn_blocking;
 
@@ -37,7 +37,7 @@ impl Purges {
         subject: PurgeSubject<'_>,
         headers: &HeaderMap,
         fetched_ms: u64,
-    ) -> Verdict {
+    ) -> PurgeEffect {
         let table = &self.shared.unconfirmed;
         let fetched = time_position(fetched_ms);
         let is_untouched = {
@@ -45,7 +45,7 @@ impl Purges {
             table.is_untouched(subject.site, fetched)
         };
         if is_untouched {
-            Verdict::Valid
+            PurgeEffect::Valid
         } else {
             query_table(table, subject, headers, fetched, PurgeTable::judge)
         }
@@ -155,13 +155,13 @@ mod tests {
             let none = HeaderMap::new();
             let later_ms = purges.now_ms() + 1;
             for (target, headers, fetched_ms, expected) in [
-                ("/old", &none, early, Verdict::Purged),
-                ("/old", &none, early + CLOCK_SKEW_MAX_MS, Verdict::Valid),
-                ("/new", &none, early, Verdict::Valid),
-                ("/new", &tagged, early, Verdict::Purged),
-                ("/new", &tagged, later_ms, Verdict::Valid),
-                ("/lie", &none, early, Verdict::Purged),
-                ("/lie", &none, later_ms, Verdict::Valid),
+                ("/old", &none, early, PurgeEffect::Purged),
+                ("/old", &none, early + CLOCK_SKEW_MAX_MS, PurgeEffect::Valid),
+                ("/new", &none, early, PurgeEffect::Valid),
+                ("/new", &tagged, early, PurgeEffect::Purged),
+                ("/new", &tagged, later_ms, PurgeEffect::Valid),
+                ("/lie", &none, early, PurgeEffect::Purged),
+                ("/lie", &none, later_ms, PurgeEffect::Valid),
             ] {
                 let found = verdict(target, headers, fetched_ms);
                 assert_eq!(found, expected, "{target} {fetched_ms}");

@@ -10,7 +10,7 @@ use cache::{
     entry::Entry,
     key::{self, KeyRules},
 };
-use cluster::purge::{Hit, Object, Position, PurgeTable, Verdict};
+use cluster::purge::{Hit, Object, Position, PurgeEffect, PurgeTable};
 use http::HeaderMap;
 
 use super::{Purges, tags::tags};
@@ -55,15 +55,15 @@ impl Purges {
                 return Validity::Gone;
             }
             match self.combined_verdict(subject, entry) {
-                Verdict::Valid if entry.head.fetched_at <= self.shared.doubted_ms => {
+                PurgeEffect::Valid if entry.head.fetched_at <= self.shared.doubted_ms => {
                     return Validity::Unsure;
                 }
-                Verdict::Valid => entry
+                PurgeEffect::Valid => entry
                     .valid_at_generation
                     .store(generation, Ordering::Relaxed),
-                Verdict::Stale if is_sure => return Validity::Stale,
-                Verdict::Stale => return Validity::Unsure,
-                Verdict::Purged => return Validity::Gone,
+                PurgeEffect::Stale if is_sure => return Validity::Stale,
+                PurgeEffect::Stale => return Validity::Unsure,
+                PurgeEffect::Purged => return Validity::Gone,
             }
         }
         if is_sure {
@@ -74,7 +74,7 @@ impl Purges {
     }
 
     /// Returns the effect of all purges on a stored response, including those that only peers have reported.
-    pub fn combined_verdict(&self, subject: PurgeSubject<'_>, entry: &Entry) -> Verdict {
+    pub fn combined_verdict(&self, subject: PurgeSubject<'_>, entry: &Entry) -> PurgeEffect {
         let head = &entry.head;
         let unconfirmed = self.unconfirmed(subject, &head.headers, head.fetched_at);
         let confirmed = self.verdict(subject, &head.headers, head.as_of);
@@ -105,9 +105,9 @@ impl Purges {
         subject: PurgeSubject<'_>,
         headers: &HeaderMap,
         as_of: Position,
-    ) -> Verdict {
+    ) -> PurgeEffect {
         if self.is_untouched(subject.site, as_of) {
-            return Verdict::Valid;
+            return PurgeEffect::Valid;
         }
         query_table(
             &self.shared.table,
@@ -122,7 +122,7 @@ impl Purges {
     /// to have fetched since are not trusted yet.
     pub fn is_just_purged(&self, subject: PurgeSubject<'_>, headers: &HeaderMap) -> bool {
         let settled = self.shared.just_purged().settled_position(self.now_ms());
-        self.verdict(subject, headers, settled) != Verdict::Valid
+        self.verdict(subject, headers, settled) != PurgeEffect::Valid
     }
 
     /// Returns the purges after `as_of` that match a response, the newest first.

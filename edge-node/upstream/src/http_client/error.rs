@@ -5,7 +5,7 @@ use std::{error::Error, io};
 use cluster::tls::client::HandshakeFailure;
 use runtime::{causes::cause, net::ReadCounter};
 use serde::{Deserialize, Serialize};
-use tunnel::{Refusal, TunnelError};
+use tunnel::{TunnelError, TunnelRefusal};
 
 use super::{Body, dial::DialError};
 
@@ -286,15 +286,15 @@ impl Fault {
     }
 }
 
-impl From<Refusal> for Fault {
-    fn from(refusal: Refusal) -> Self {
+impl From<TunnelRefusal> for Fault {
+    fn from(refusal: TunnelRefusal) -> Self {
         match refusal {
-            Refusal::WrongToken => Self::WrongToken,
-            Refusal::NotAllowed => Self::NotAllowed,
-            Refusal::UnknownTunnel => Self::UnknownTunnel,
-            Refusal::Refused => Self::Refused,
-            Refusal::NoConnector => Self::NoConnector,
-            Refusal::Unreachable => Self::Connect,
+            TunnelRefusal::WrongToken => Self::WrongToken,
+            TunnelRefusal::NotAllowed => Self::NotAllowed,
+            TunnelRefusal::UnknownTunnel => Self::UnknownTunnel,
+            TunnelRefusal::Refused => Self::Refused,
+            TunnelRefusal::NoConnector => Self::NoConnector,
+            TunnelRefusal::Unreachable => Self::Connect,
         }
     }
 }
@@ -369,7 +369,7 @@ pub(super) fn classify(error: &hyper::Error, counter: &ReadCounter) -> SendError
     // A stream that was used before the connector confirmed it reports a refusal only now.
     let refusal = cause::<TunnelError>(error).map(|error| error.refusal);
     let is_tunnel_lost =
-        refusal == Some(Refusal::NoConnector) || cause::<h2::Error>(error).is_some();
+        refusal == Some(TunnelRefusal::NoConnector) || cause::<h2::Error>(error).is_some();
     let fault = match fault_of(error) {
         _ if let Some(refusal) = refusal.filter(|_| !is_tunnel_lost) => refusal.into(),
         Fault::ClosedEarly if counter.has_unsolicited_data() => Fault::InvalidHttp,

@@ -44,7 +44,7 @@ pub use self::queues::Overloads;
 use self::{
     link::{Lease, Link},
     queues::{Entry, QueueId, Queues},
-    scheduler::{Demand, Ending, Verdict},
+    scheduler::{Demand, Ending, QueueVerdict},
     standing::Claim,
 };
 
@@ -150,11 +150,16 @@ impl Protection {
             Some(_) = unwanted => return None,
         };
         *turn.ending() = Ending::Abandoned;
-        (verdict == Verdict::Send).then_some(turn)
+        (verdict == QueueVerdict::Send).then_some(turn)
     }
 
     /// Waits at the first owner that works, or else at this edge.
-    async fn wait(&self, site: &Site, id: QueueId, demand: &Demand) -> Option<(Turn, Verdict)> {
+    async fn wait(
+        &self,
+        site: &Site,
+        id: QueueId,
+        demand: &Demand,
+    ) -> Option<(Turn, QueueVerdict)> {
         if let Some(owners) = &self.owners {
             for owner in owners.preferred(site, Key(id.origin.into())) {
                 let open = |owner: &NodeId| Link::open(owners.clone(), owner.clone());

@@ -302,7 +302,7 @@ mod tests {
     use super::*;
     use crate::{
         scripted::{pending, serving, shield_request, upstream},
-        shield::protocol::{Frame, Refusal},
+        shield::protocol::{Frame, ShieldRefusal},
     };
 
     /// All waiting requests detect the hang together, and the next request does not wait at all.
@@ -310,7 +310,7 @@ mod tests {
     async fn concurrent_requests_skip_a_hung_shield() {
         let hangs = serving(|_: Request<Incoming>| pending()).await;
         let mut refusal = BytesMut::new();
-        let frame = Frame::Refused(Refusal::Crossed);
+        let frame = Frame::Refused(ShieldRefusal::Crossed);
         frame.write(&mut refusal).unwrap();
         let refusal = refusal.freeze();
         let responsive = serving(move |_: Request<Incoming>| {
@@ -331,7 +331,7 @@ mod tests {
         let wanted = shield_request(&headers);
         let crowd = (0..50).map(|_| async { shields.request(&route, wanted).next().await });
         for first in join_all(crowd).await {
-            let Some((1, Ok(ShieldResponse::Refused(Refusal::Crossed)))) = first else {
+            let Some((1, Ok(ShieldResponse::Refused(ShieldRefusal::Crossed)))) = first else {
                 panic!("{first:?}");
             };
         }

@@ -52,7 +52,7 @@ pub use self::{
     failure::{OriginFailure, OriginFault},
     frame::{
         BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, PADDED_WAIT_FRAME,
-        PieceAt, Refusal, ShieldHead, SwarmStart,
+        PieceAt, ShieldHead, ShieldRefusal, SwarmStart,
     },
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{
@@ -86,7 +86,7 @@ pub enum ShieldResponse {
     /// The origin's response to this request, which the shield does not store.
     Private(Box<PrivateResponse>),
     /// The shield returned no object; holds the reason.
-    Refused(Refusal),
+    Refused(ShieldRefusal),
 }
 
 /// Why a body that a shield forwards ended early.

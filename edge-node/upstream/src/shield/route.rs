@@ -236,7 +236,7 @@ mod tests {
     use crate::{
         peers::PeerError,
         scripted::{RecordedEvents, serving, shield_request, upstream},
-        shield::protocol::{Frame, OriginFailure, OriginFault, Refusal, ShieldRequest},
+        shield::protocol::{Frame, OriginFailure, OriginFault, ShieldRefusal, ShieldRequest},
     };
 
     fn ids(names: &[&str]) -> Vec<NodeId> {
@@ -406,10 +406,14 @@ mod tests {
     #[tokio::test]
     async fn a_failing_shield_is_ejected_but_not_for_a_failing_origin() {
         let failure = OriginFailure::new(OriginFault::Unreachable, "refused".into(), None);
-        let failed = Frame::Refused(Refusal::OriginFailed(failure));
+        let failed = Frame::Refused(ShieldRefusal::OriginFailed(failure));
         for (frame, result, ejected) in [
             (Some(failed), "origin_failed", false),
-            (Some(Frame::Refused(Refusal::Crossed)), "crossed", false),
+            (
+                Some(Frame::Refused(ShieldRefusal::Crossed)),
+                "crossed",
+                false,
+            ),
             (None, "closed_early", true),
         ] {
             let mut bytes = BytesMut::new();

@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     Transfers,
     scheduler::{
-        Assignment, COPIES_MAX, RequestOutcome, Schedule, TransferProgress, WINDOW_MAX, WINDOW_MIN,
+        Assignment, COPIES_MAX, RunOutcome, Schedule, TransferProgress, WINDOW_MAX, WINDOW_MIN,
     },
 };
 use crate::peers::{PeerError, Peers, PieceRun, PieceStream, selection::Candidate};
@@ -192,9 +192,9 @@ impl MultiSourceFetch {
             }
             SourceEvent::Ended(how) => {
                 let ended = match how {
-                    Ok(()) => RequestOutcome::Done,
-                    Err(PeerError::Busy) => RequestOutcome::RetryLater,
-                    Err(_) => RequestOutcome::Failed,
+                    Ok(()) => RunOutcome::Done,
+                    Err(PeerError::Busy) => RunOutcome::RetryLater,
+                    Err(_) => RunOutcome::Failed,
                 };
                 // An ejection only follows from a failure, which says more.
                 if let Err(error) = how
@@ -213,7 +213,7 @@ impl MultiSourceFetch {
             if let Some((task, _)) = self.running.remove(&request) {
                 task.abort();
             }
-            self.schedule.ended(request, RequestOutcome::Cancelled, now);
+            self.schedule.ended(request, RunOutcome::Cancelled, now);
         }
         while self.requests.try_join_next().is_some() {}
         while let Some(assignment) = self.schedule.next_request(now) {

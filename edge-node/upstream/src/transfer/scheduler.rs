@@ -40,7 +40,7 @@ const PAUSES_MAX: u32 = 6;
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RequestOutcome {
+pub(super) enum RunOutcome {
     /// All requested pieces arrived.
     Done,
     /// The holder is busy, or does not have those pieces yet.
@@ -201,7 +201,7 @@ impl Schedule {
     }
 
     /// Records that `request` ended; its missing pieces may be requested again.
-    pub(super) fn ended(&mut self, request: u64, how: RequestOutcome, now: Instant) {
+    pub(super) fn ended(&mut self, request: u64, how: RunOutcome, now: Instant) {
         let Some(PieceRequest { holder, pieces, .. }) = self.requests.remove(&request) else {
             return;
         };
@@ -215,11 +215,11 @@ impl Schedule {
         let holder = &mut self.holders[holder];
         holder.in_flight -= missing;
         match how {
-            RequestOutcome::Done if missing == 0 => {}
-            RequestOutcome::Done | RequestOutcome::Failed => holder.free_at = None,
+            RunOutcome::Done if missing == 0 => {}
+            RunOutcome::Done | RunOutcome::Failed => holder.free_at = None,
             // Record the time so far as a sample: the holder would have needed at least this long for the piece.
-            RequestOutcome::Cancelled => holder.sample(now),
-            RequestOutcome::RetryLater => {
+            RunOutcome::Cancelled => holder.sample(now),
+            RunOutcome::RetryLater => {
                 holder.pauses += 1;
                 let pause = PAUSE_MIN * (1 << holder.pauses.min(16));
                 let free_at = holder.free_at.map(|at| at.max(now + pause));
@@ -228,7 +228,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the requests whose pieces are all no longer needed. End each with [`RequestOutcome::Cancelled`].
+    /// Returns the requests whose pieces are all no longer needed. End each with [`RunOutcome::Cancelled`].
     pub(super) fn obsolete_requests(&self) -> Vec<u64> {
         let unwanted = |piece: u32| match piece.checked_sub(self.next) {
             None => true,
@@ -467,7 +467,7 @@ mod tests {
     const STALL: Duration = Duration::from_secs(3);
 
     #[derive(Debug, Default)]
-    struct Outcome {
+    struct FinishedTransfer {
         took: Duration,
         /// The pieces, in the order in which the reader got them.
         delivered: Vec<u32>,
@@ -477,11 +477,16 @@ mod tests {
     }
 
     /// Runs a fetch of `count` pieces in virtual time. `reader` is the reader's time per piece.
-    fn run(count: u32, holders: &[SimulatedHolder], window: u32, reader: Duration) -> Outcome {
+    fn run(
+        count: u32,
+        holders: &[SimulatedHolder],
+        window: u32,
+        reader: Duration,
+    ) -> FinishedTransfer {
         #[derive(Clone, Copy, Debug)]
         enum SimulatedEvent {
             Piece,
-            End(RequestOutcome),
+            End(RunOutcome),
             ReaderFree,
         }
         let begun = Instant::now();
@@ -493,7 +498,7 @@ mod tests {
         let mut sent = vec![0; holders.len()];
         let mut refused = vec![0; holders.len()];
         let mut live: BTreeSet<u64> = BTreeSet::new();
-        let mut out = Outcome::default();
+        let mut out = FinishedTransfer::default();
         let mut reader_free = true;
         for h in holders {
             schedule.add(h.round_trip, None, now);
@@ -502,7 +507,7 @@ mod tests {
         for _ in 0..1_000_000 {
             for dropped in schedule.obsolete_requests() {
                 live.remove(&dropped);
-                schedule.ended(dropped, RequestOutcome::Cancelled, now);
+                schedule.ended(dropped, RunOutcome::Cancelled, now);
             }
             while let Some(assignment) = first.take().or_else(|| schedule.next_request(now)) {
                 assert!(
@@ -524,19 +529,19 @@ mod tests {
                     refused[assignment.holder] += 1;
                     put(
                         now + h.round_trip,
-                        SimulatedEvent::End(RequestOutcome::RetryLater),
+                        SimulatedEvent::End(RunOutcome::RetryLater),
                     );
                 } else {
                     let mut at = link_free[assignment.holder].max(now + h.round_trip);
-                    let mut end = RequestOutcome::Done;
+                    let mut end = RunOutcome::Done;
                     for _ in assignment.pieces.clone() {
                         if h.dies_after.is_some_and(|n| sent[assignment.holder] >= n) {
-                            end = RequestOutcome::Failed;
+                            end = RunOutcome::Failed;
                             break;
                         }
                         if h.stalls_after.is_some_and(|n| sent[assignment.holder] >= n) {
                             at += STALL;
-                            end = RequestOutcome::Failed;
+                            end = RunOutcome::Failed;
                             break;
                         }
                         sent[assignment.holder] += 1;

@@ -22,7 +22,7 @@ use crate::number_from_env;
 const CONCURRENT_BATCHES: usize = 2;
 
 /// The result of one scenario.
-pub(super) struct Outcome<Class, Event> {
+pub(super) struct ScenarioResult<Class, Event> {
     pub(super) seed: u64,
     /// The description of the scenario.
     pub(super) scenario: String,
@@ -36,7 +36,7 @@ pub(super) async fn check<Class: Clone + Debug + Ord, Event: Debug + Ord>(
     batch_seeds: u64,
     scenarios_default: u64,
     required: &[Event],
-    run_batch: impl AsyncFn(Range<u64>) -> Vec<Outcome<Class, Event>>,
+    run_batch: impl AsyncFn(Range<u64>) -> Vec<ScenarioResult<Class, Event>>,
 ) {
     wait_for_turn().await;
     let first = number_from_env("DIFFERENTIAL_SEED").unwrap_or(0);
@@ -88,7 +88,7 @@ struct Failures {
 }
 
 impl<Class: Clone + Debug + Ord, Event: Ord> Report<Class, Event> {
-    fn add(&mut self, outcome: Outcome<Class, Event>) {
+    fn add(&mut self, outcome: ScenarioResult<Class, Event>) {
         self.scenarios += 1;
         for event in outcome.events {
             *self.events.entry(event).or_default() += 1;

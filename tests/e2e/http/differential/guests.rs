@@ -28,7 +28,7 @@ use self::{
     testbed::Testbed,
 };
 use super::{
-    batches::{self, Outcome},
+    batches::{self, ScenarioResult},
     layout::Layout,
 };
 
@@ -75,7 +75,7 @@ async fn check(settings: &[Settings]) {
 }
 
 /// Runs the scenarios of `seeds` on a new cluster. The seed determines the layout, so that it can be repeated alone.
-async fn run_batch(seeds: Range<u64>, settings: &[Settings]) -> Vec<Outcome<Class, Event>> {
+async fn run_batch(seeds: Range<u64>, settings: &[Settings]) -> Vec<ScenarioResult<Class, Event>> {
     let layout = LAYOUTS[(seeds.start / BATCH_SEEDS) as usize % LAYOUTS.len()];
     let scenarios = Vec::from_iter(seeds.map(|seed| Scenario::generate(seed, settings)));
     let testbed = Box::pin(Testbed::start(layout, &scenarios)).await;
@@ -84,7 +84,7 @@ async fn run_batch(seeds: Range<u64>, settings: &[Settings]) -> Vec<Outcome<Clas
         if scenarios.len() == 1 {
             println!("{history}");
         }
-        Outcome {
+        ScenarioResult {
             seed: scenario.seed,
             scenario: format!("{scenario}, {layout:?}"),
             events: oracle::events(&history),

@@ -35,7 +35,7 @@ use self::{
     testbed::Testbed,
 };
 use super::{
-    batches::{self, Outcome},
+    batches::{self, ScenarioResult},
     layout::Layout,
 };
 
@@ -50,7 +50,7 @@ async fn secrets_reach_only_their_owners() {
 }
 
 /// Runs the scenarios of `seeds` on a new cluster. The seed determines the layout, so that it can be repeated alone.
-async fn run_batch(seeds: Range<u64>) -> Vec<Outcome<Class, Event>> {
+async fn run_batch(seeds: Range<u64>) -> Vec<ScenarioResult<Class, Event>> {
     let layout = Layout::ALL[(seeds.start / BATCH_SEEDS) as usize % Layout::ALL.len()];
     let (testbed, scenarios) = Box::pin(Testbed::start(layout, seeds)).await;
     let runs = (scenarios.iter()).map(|scenario| Box::pin(runner::run(&testbed, scenario)));
@@ -58,7 +58,7 @@ async fn run_batch(seeds: Range<u64>) -> Vec<Outcome<Class, Event>> {
     let outcomes = scenarios
         .iter()
         .zip(histories)
-        .map(|(scenario, history)| Outcome {
+        .map(|(scenario, history)| ScenarioResult {
             seed: scenario.seed,
             scenario: scenario.to_string(),
             events: oracle::events(scenario, &history),

@@ -8,7 +8,7 @@ use cluster::object::{
     manifest::{Manifest, PIECE_BYTES, author::Author},
 };
 use http::HeaderMap;
-use upstream::shield::protocol::{self, BLOCK_BYTES, Frame, Refusal, ShieldHead};
+use upstream::shield::protocol::{self, BLOCK_BYTES, Frame, ShieldHead, ShieldRefusal};
 
 use super::{ADDED_HEADER, Lie, Member, ObjectCopy};
 use crate::lock;
@@ -31,7 +31,7 @@ impl Member {
             self.fills.fetch_add(1, Ordering::Relaxed);
         }
         let mut bytes = BytesMut::new();
-        for frame in frames.unwrap_or_else(|| vec![Frame::Refused(Refusal::Unknown)]) {
+        for frame in frames.unwrap_or_else(|| vec![Frame::Refused(ShieldRefusal::Unknown)]) {
             frame.write(&mut bytes).expect("a frame fits in one block");
         }
         bytes

@@ -9,7 +9,7 @@ use cluster::site::Site;
 use http::{HeaderMap, header};
 use rand::seq::SliceRandom as _;
 use sites::rules::origin_plan::{OriginPlan, OriginTarget};
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use crate::{
     admin::{
@@ -159,7 +159,7 @@ impl Trials {
 /// origin may be an action, such as a webhook.
 fn is_repeatable(change: &Change) -> bool {
     let sample = change.sample();
-    matches!(sample.outcome, Outcome::Hit | Outcome::Stale)
+    matches!(sample.outcome, RequestOutcome::Hit | RequestOutcome::Stale)
         && change.before.bypass.is_none()
         && change.before.site.config.prefetches()
         && change.after.site.config.prefetches()

@@ -13,7 +13,7 @@ use cache::{Source, entry::growing::PeerShare};
 use fetch::{BytesBySource, SiteRequest};
 use http::StatusCode;
 use serve::connection::{country::Country, protocol::ProtocolVersions};
-use state::metrics::{Metrics, Outcome, SiteMetrics};
+use state::metrics::{Metrics, RequestOutcome, SiteMetrics};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::debug;
 
@@ -30,7 +30,7 @@ pub(crate) struct Trace {
     /// The visitor's address, for the log.
     pub visitor: Option<IpAddr>,
     /// How the request was served.
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
     /// The source of the bytes that are not counted in `from_disk`.
     pub source: Source,
     /// The `detail` in `Cache-Status`.
@@ -60,7 +60,7 @@ pub(crate) struct Trace {
 
 impl Trace {
     /// Creates the trace of a response that has not started yet.
-    pub(crate) fn new(outcome: Outcome, source: Source, status: StatusCode) -> Self {
+    pub(crate) fn new(outcome: RequestOutcome, source: Source, status: StatusCode) -> Self {
         Self {
             account: None,
             guard: None,
@@ -85,7 +85,7 @@ impl Trace {
     /// Creates the trace for a response to `request`.
     pub(crate) fn of(
         request: &SiteRequest,
-        outcome: Outcome,
+        outcome: RequestOutcome,
         source: Source,
         status: StatusCode,
     ) -> Self {
@@ -102,7 +102,7 @@ impl Trace {
     pub(super) fn aborted(account: Account) -> Self {
         // Use status 499, which nginx also logs when the client closes the connection.
         let status = StatusCode::from_u16(499).expect("499 is a valid status code");
-        let mut trace = Self::new(Outcome::Aborted, Source::Memory, status);
+        let mut trace = Self::new(RequestOutcome::Aborted, Source::Memory, status);
         trace.waited = account.started.elapsed();
         trace.is_truncated = true;
         trace.account = Some(account);
@@ -173,7 +173,7 @@ impl Drop for Trace {
             };
             account.records.write(draft, &ending);
         }
-        if self.outcome != Outcome::Aborted {
+        if self.outcome != RequestOutcome::Aborted {
             debug!(
                 target: "access",
                 site = %site.name,
@@ -214,7 +214,7 @@ impl Account {
         &self,
         site: &SiteMetrics,
         status: StatusCode,
-        outcome: Outcome,
+        outcome: RequestOutcome,
         waited: Duration,
     ) {
         site.request(outcome, status, waited);

@@ -8,7 +8,7 @@ mod variable;
 use std::{io::Write as _, time::Duration};
 
 use cluster::site::signed::value_without_token;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 pub(super) use self::second::Second;
 use self::{
@@ -295,14 +295,14 @@ fn upstream<'a>(record: &Record<'a>) -> &'a str {
 }
 
 /// Returns nginx's cache status for an outcome.
-fn cache_status(outcome: Outcome) -> &'static str {
+fn cache_status(outcome: RequestOutcome) -> &'static str {
     match outcome {
-        Outcome::Hit => "HIT",
-        Outcome::Stale => "STALE",
-        Outcome::Revalidated => "REVALIDATED",
-        Outcome::Miss | Outcome::Collapsed => "MISS",
-        Outcome::Pass => "BYPASS",
-        Outcome::Error | Outcome::Aborted => "",
+        RequestOutcome::Hit => "HIT",
+        RequestOutcome::Stale => "STALE",
+        RequestOutcome::Revalidated => "REVALIDATED",
+        RequestOutcome::Miss | RequestOutcome::Collapsed => "MISS",
+        RequestOutcome::Pass => "BYPASS",
+        RequestOutcome::Error | RequestOutcome::Aborted => "",
     }
 }
 

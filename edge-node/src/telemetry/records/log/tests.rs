@@ -10,7 +10,7 @@ use serve::{
     connection::protocol::{Protocol, ProtocolVersions},
     visitor::Scheme,
 };
-use state::metrics::{Metrics, Outcome};
+use state::metrics::{Metrics, RequestOutcome};
 
 use super::*;
 use crate::telemetry::records::{Completion, Head, Records};
@@ -80,7 +80,7 @@ fn record_request(records: &Records, draft: &mut Draft, site: &str, target: &str
         bytes: 5,
         is_truncated: false,
         is_broken: false,
-        outcome: Outcome::Hit,
+        outcome: RequestOutcome::Hit,
         source: Source::Memory,
         detail: "",
         country: None,

@@ -6,7 +6,7 @@ use cache::Source;
 use cluster::site::{Site, privacy::Privacy};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serve::visitor::Scheme;
-use state::metrics::Outcome;
+use state::metrics::RequestOutcome;
 
 use super::redact;
 use crate::telemetry::records::{Draft, Record};
@@ -39,7 +39,7 @@ pub(crate) struct Sample {
     pub status: u16,
     /// The response headers that decide about caching, in the same form, before the site's rules changed them.
     pub response_headers: Box<str>,
-    pub outcome: Outcome,
+    pub outcome: RequestOutcome,
     /// Whether the edge made the response itself, as an error or a redirect.
     pub is_generated: bool,
     /// The index of the access rule that refused the request.
@@ -58,8 +58,8 @@ impl Sample {
         let privacy = site.privacy;
         let (request, response) = draft.header_lines();
         let target = redact::target(record.target);
-        let is_generated = record.outcome == Outcome::Error
-            || record.outcome == Outcome::Pass && record.source == Source::Memory;
+        let is_generated = record.outcome == RequestOutcome::Error
+            || record.outcome == RequestOutcome::Pass && record.source == Source::Memory;
         let rule = draft.refusing_rule;
         let reason = match rule.and_then(|index| site.access.get(usize::from(index))) {
             Some(rule) => rule.hidden().describe(),
@@ -157,7 +157,7 @@ impl Sample {
 
     /// Checks whether the response came from the origin, or from another edge.
     pub(crate) fn is_fetched(&self) -> bool {
-        use Outcome::{Miss, Pass, Revalidated};
+        use RequestOutcome::{Miss, Pass, Revalidated};
         matches!(self.outcome, Miss | Pass | Revalidated) && !self.is_generated
     }
 
@@ -207,7 +207,7 @@ impl Sample {
             headers: redact::request_headers(&lines(request), privacy).into(),
             status: 200,
             response_headers: redact::response_headers(&lines(response), privacy).into(),
-            outcome: Outcome::Pass,
+            outcome: RequestOutcome::Pass,
             is_generated: false,
             rule: None,
             reason: "".into(),

@@ -20,7 +20,7 @@ use tracing::debug;
 use super::{
     protocol::{self, Event, Reply, Report},
     queues::{QueueId, Queues},
-    scheduler::{Demand, Ending, RECOVERY, Verdict},
+    scheduler::{Demand, Ending, QueueVerdict, RECOVERY},
 };
 
 /// Maximum number of requests on a link. Further ones go to the next owner.
@@ -54,7 +54,7 @@ struct LinkState {
     is_connected: bool,
     requests: u64,
     used_at: Option<Instant>,
-    waiting: HashMap<u64, oneshot::Sender<Verdict>>,
+    waiting: HashMap<u64, oneshot::Sender<QueueVerdict>>,
     /// The queues whose origin was saturated at their latest reply, and the time of that.
     saturated: HashMap<QueueId, Instant>,
 }
@@ -97,13 +97,13 @@ impl Link {
         self: Arc<Self>,
         queue: QueueId,
         demand: Demand,
-    ) -> Option<(Lease, Verdict)> {
+    ) -> Option<(Lease, QueueVerdict)> {
         let (sender, decided) = oneshot::channel();
         let lease = self.begin(queue, demand, sender)?;
         let verdict = if lease.waits {
             decided.await.ok()?
         } else {
-            Verdict::Send
+            QueueVerdict::Send
         };
         Some((lease, verdict))
     }
@@ -112,7 +112,7 @@ impl Link {
         self: &Arc<Self>,
         queue: QueueId,
         mut demand: Demand,
-        waker: oneshot::Sender<Verdict>,
+        waker: oneshot::Sender<QueueVerdict>,
     ) -> Option<Lease> {
         let waits =
             queue.workers.is_some() || demand.claim.may_be_challenged() && self.is_saturated(queue);
@@ -236,7 +236,7 @@ pub(super) async fn serve(queues: &Queues, stream: BoxStream, silence_max: Durat
                 } else {
                     entries.insert(number, queue.record_sent(&demand));
                     if queue.is_saturated() {
-                        reply(Verdict::Send, true);
+                        reply(QueueVerdict::Send, true);
                     }
                 }
             }

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     queues::QueueId,
-    scheduler::{Demand, Ending, Verdict},
+    scheduler::{Demand, Ending, QueueVerdict},
 };
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(super) enum Event {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Reply {
     pub number: u64,
-    pub verdict: Verdict,
+    pub verdict: QueueVerdict,
     pub queue: QueueId,
     pub is_saturated: bool,
 }

@@ -19,7 +19,7 @@ use super::{
     episode::Episode,
     flights::Ticket,
     meter::Seconds,
-    scheduler::{Demand, Ending, Scheduler, TICK, Verdict},
+    scheduler::{Demand, Ending, QueueVerdict, Scheduler, TICK},
     shapes::{SHAPES_MAX, split_site},
 };
 
@@ -63,7 +63,7 @@ pub struct Overloads {
 }
 
 /// Receives a verdict, and whether the origin is saturated. It runs under the queue's lock.
-pub(super) type Waker = Box<dyn FnOnce(Verdict, bool) + Send>;
+pub(super) type Waker = Box<dyn FnOnce(QueueVerdict, bool) + Send>;
 
 #[derive(Default)]
 pub(super) struct Queues(Mutex<HashMap<QueueId, Queue>>);

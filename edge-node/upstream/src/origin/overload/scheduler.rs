@@ -44,7 +44,7 @@ pub(super) struct Demand {
 
 /// The decision about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Verdict {
+pub(super) enum QueueVerdict {
     Send,
     Refuse,
 }
@@ -97,7 +97,11 @@ impl Scheduler {
     }
 
     /// Adds a request. If it gets no verdict at once, [`Self::decide`] returns one later.
-    pub(super) fn arrive(&mut self, demand: &Demand, now: Seconds) -> (Ticket, Option<Verdict>) {
+    pub(super) fn arrive(
+        &mut self,
+        demand: &Demand,
+        now: Seconds,
+    ) -> (Ticket, Option<QueueVerdict>) {
         let job = self.job(demand, now);
         let ticket = job.ticket;
         let is_free = self.waiters.len() == 0 && self.has_room();
@@ -106,11 +110,11 @@ impl Scheduler {
             && !(is_free && self.has_spare_room(&job, now))
         {
             self.record_challenge(&job, now);
-            return (ticket, Some(Verdict::Refuse));
+            return (ticket, Some(QueueVerdict::Refuse));
         }
         if is_free || self.flights.is_long_poll(&job) {
             self.start(job, now);
-            return (ticket, Some(Verdict::Send));
+            return (ticket, Some(QueueVerdict::Send));
         }
         self.waiters.push(Waiter {
             job,
@@ -141,7 +145,7 @@ impl Scheduler {
     }
 
     /// Returns the verdicts that are due. Call it after each change, and at every [`TICK`] while requests wait.
-    pub(super) fn decide(&mut self, now: Seconds) -> Vec<(Ticket, Verdict)> {
+    pub(super) fn decide(&mut self, now: Seconds) -> Vec<(Ticket, QueueVerdict)> {
         let mut verdicts = Vec::new();
         if now - self.checked_at >= TICK {
             self.check_origin(now);
@@ -153,8 +157,8 @@ impl Scheduler {
                 self.apply(*ticket, *verdict, now);
             }
             for ticket in self.inner_calls(now) {
-                self.apply(ticket, Verdict::Send, now);
-                verdicts.push((ticket, Verdict::Send));
+                self.apply(ticket, QueueVerdict::Send, now);
+                verdicts.push((ticket, QueueVerdict::Send));
             }
         }
         while let Some((ticket, verdict)) = self.next(now) {
@@ -305,12 +309,12 @@ impl Scheduler {
     }
 
     /// Returns the verdict for a waiter that should not wait for its turn any longer.
-    fn out_of_turn(&self, waiter: &Waiter, now: Seconds) -> Option<Verdict> {
+    fn out_of_turn(&self, waiter: &Waiter, now: Seconds) -> Option<QueueVerdict> {
         if self.flights.is_long_poll(&waiter.job) {
-            return Some(Verdict::Send);
+            return Some(QueueVerdict::Send);
         }
         if waiter.job.claim.may_be_challenged() && self.is_overloaded(now) {
-            return Some(Verdict::Refuse);
+            return Some(QueueVerdict::Refuse);
         }
         if now - waiter.arrived_at < waiter.timeout {
             return None;
@@ -319,27 +323,27 @@ impl Scheduler {
         let had_chance =
             2 * (self.flights.sent() - waiter.sent_before) >= self.waiters.len() as u64;
         Some(if had_chance {
-            Verdict::Send
+            QueueVerdict::Send
         } else {
-            Verdict::Refuse
+            QueueVerdict::Refuse
         })
     }
 
-    fn next(&self, now: Seconds) -> Option<(Ticket, Verdict)> {
+    fn next(&self, now: Seconds) -> Option<(Ticket, QueueVerdict)> {
         if self.waiters.len() > 0 && self.has_room() {
-            Some((self.waiters.next(now)?, Verdict::Send))
+            Some((self.waiters.next(now)?, QueueVerdict::Send))
         } else if self.waiters.len() > WAITERS_MAX {
-            Some((self.waiters.last()?, Verdict::Refuse))
+            Some((self.waiters.last()?, QueueVerdict::Refuse))
         } else {
             None
         }
     }
 
-    fn apply(&mut self, ticket: Ticket, verdict: Verdict, now: Seconds) {
+    fn apply(&mut self, ticket: Ticket, verdict: QueueVerdict, now: Seconds) {
         let Some(Waiter { mut job, .. }) = self.waiters.remove(ticket) else {
             return;
         };
-        if verdict == Verdict::Send {
+        if verdict == QueueVerdict::Send {
             job.usual = self.shapes.usual(&job.shape);
             self.start(job, now);
         } else if job.claim.may_be_challenged() {
@@ -394,7 +398,7 @@ mod tests {
             transit: 0.0,
             timeout: 60.0,
         };
-        for (visitors, expected) in [(1, Verdict::Send), (2, Verdict::Refuse)] {
+        for (visitors, expected) in [(1, QueueVerdict::Send), (2, QueueVerdict::Refuse)] {
             let mut scheduler = Scheduler::new(None);
             for number in 0..6 {
                 scheduler.arrive(&page(number % visitors), 1.0);

@@ -66,7 +66,7 @@ pub struct ShieldHead {
     /// The failure that the object replaces, if it is a stale copy. It is encoded after the other fields, where older
     /// releases ignore it.
     #[serde(skip)]
-    pub failure: Option<Refusal>,
+    pub failure: Option<ShieldRefusal>,
 }
 
 impl ShieldHead {
@@ -85,7 +85,7 @@ impl ShieldHead {
 
 /// The reason why a shield returns no object. None of these counts as a failure of the shield.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum ShieldRefusal {
     /// The shield has no response for this request: the requester must send it to the origin itself.
     Pass,
     /// The shield's running fill for this key may itself be waiting for the requester, so joining it could deadlock.
@@ -135,7 +135,7 @@ pub struct PieceAt {
     pub holder: Option<NodeId>,
 }
 
-impl Refusal {
+impl ShieldRefusal {
     /// Returns a label for metrics.
     pub fn label(&self) -> &'static str {
         match self {
@@ -184,7 +184,7 @@ pub enum Frame {
     /// The shield's own fetch failed in the middle of the body.
     Failed(SourceError),
     /// The shield returns no object; holds the reason.
-    Refused(Refusal),
+    Refused(ShieldRefusal),
     /// An interim response of the origin, such as 103 Early Hints.
     Interim(Box<ResponseHead>),
     /// Says that the origin responded to this very request. Has the headers of that response that are not stored, such
@@ -359,7 +359,7 @@ pub(super) mod tests {
     #[test]
     fn a_head_with_a_failure_is_compatible_with_older_releases() {
         let head = ShieldHead {
-            failure: Some(Refusal::OriginBusy),
+            failure: Some(ShieldRefusal::OriginBusy),
             ..shield_head()
         };
         let new = head.encode().unwrap();
@@ -396,9 +396,9 @@ pub(super) mod tests {
             Frame::InSwarm,
             Frame::End(5),
             Frame::Failed(SourceError::other("why")),
-            Frame::Refused(Refusal::Crossed),
-            Frame::Refused(Refusal::OriginBusy),
-            Frame::Refused(Refusal::OriginError {
+            Frame::Refused(ShieldRefusal::Crossed),
+            Frame::Refused(ShieldRefusal::OriginBusy),
+            Frame::Refused(ShieldRefusal::OriginError {
                 status: 503,
                 fields: vec![],
                 body: b"sorry".to_vec(),

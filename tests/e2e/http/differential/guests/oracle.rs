@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    permission::{Refusal, StoredResponse},
+    permission::{ReuseRefusal, StoredResponse},
     scenario::{Scenario, is_member},
     site::Settings,
 };
@@ -21,9 +21,9 @@ const STALE_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Class {
-    Reused(Refusal, Occasion),
+    Reused(ReuseRefusal, Occasion),
     /// The origin has confirmed a validator, but the body came from a response that this request must not revalidate.
-    Revalidated(Refusal),
+    Revalidated(ReuseRefusal),
     /// The status or the body is not that of the exchange which the response names, or of one with its validator.
     WrongContent,
     /// The response sets a cookie that was made for another request.

@@ -14,7 +14,7 @@ use crate::http::differential::{
 
 /// The reason why a response must not be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Refusal {
+pub(super) enum ReuseRefusal {
     /// It is an error without a lifetime.
     Error,
     /// It has `private` or `no-store`, or sets a cookie and is not `public`.
@@ -44,7 +44,11 @@ pub(super) struct StoredResponse<'a> {
 
 impl StoredResponse<'_> {
     /// Checks that `request` may get the response. `has_failed` says whether the origin has failed for this URL.
-    pub(super) fn check_reuse(&self, request: &Request, has_failed: bool) -> Result<(), Refusal> {
+    pub(super) fn check_reuse(
+        &self,
+        request: &Request,
+        has_failed: bool,
+    ) -> Result<(), ReuseRefusal> {
         self.check_shareable()?;
         self.check_revalidation(request, has_failed)?;
         let accepts_stale = has_directive(&request.headers, "cache-control", "max-stale");
@@ -54,7 +58,7 @@ impl StoredResponse<'_> {
         if self.is_fresh() || has_failed || accepts_stale || has_stale_while_revalidate {
             Ok(())
         } else {
-            Err(Refusal::Expired)
+            Err(ReuseRefusal::Expired)
         }
     }
 
@@ -63,55 +67,55 @@ impl StoredResponse<'_> {
         &self,
         request: &Request,
         has_failed: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ReuseRefusal> {
         self.check_storable()?;
         let original = &self.exchange.request;
         let differs = |name| original.headers.get(name) != request.headers.get(name);
         if original.target != request.target || self.exchange.full.headers.list("vary").any(differs)
         {
-            return Err(Refusal::OtherVariant);
+            return Err(ReuseRefusal::OtherVariant);
         }
         let suits_credentials = has_positive_lifetime(&self.exchange.full)
             || self.has_lifetime() && self.is_static_file()
             || has_failed && self.check_shareable().is_ok();
         if self.has_credentials(request) && !suits_credentials {
-            return Err(Refusal::OnlyForGuests);
+            return Err(ReuseRefusal::OnlyForGuests);
         }
         Ok(())
     }
 
     /// Checks that any other request may ever get the response without a revalidation.
-    pub(super) fn check_shareable(&self) -> Result<(), Refusal> {
+    pub(super) fn check_shareable(&self) -> Result<(), ReuseRefusal> {
         self.check_storable()?;
         let response = &self.exchange.full;
         let has_stale_period =
             has_stale_period(response) || self.scenario.site.settings == Settings::StaleRule;
         if !self.is_fresh() && forbids_stale(response) {
-            Err(Refusal::MustRevalidate)
+            Err(ReuseRefusal::MustRevalidate)
         } else if !(self.has_lifetime() || self.says("public") || has_stale_period) {
-            Err(Refusal::NoLifetime)
+            Err(ReuseRefusal::NoLifetime)
         } else {
             Ok(())
         }
     }
 
-    fn check_storable(&self) -> Result<(), Refusal> {
+    fn check_storable(&self) -> Result<(), ReuseRefusal> {
         let response = &self.exchange.full;
         let is_validation = self.exchange.is_validation();
         // A validation may renew a stored response although it sets a cookie: the cookie is not stored.
         let sets_cookie = response.headers.has("set-cookie") && !is_validation;
         let has_credentials = self.has_credentials(&self.exchange.request);
         if response.status != 200 {
-            Err(Refusal::Error)
+            Err(ReuseRefusal::Error)
         } else if self.says("private")
             || self.says("no-store")
             || sets_cookie && !self.says("public")
         {
-            Err(Refusal::Private)
+            Err(ReuseRefusal::Private)
         } else if has_credentials && is_validation {
-            Err(Refusal::ValidationWithCredentials)
+            Err(ReuseRefusal::ValidationWithCredentials)
         } else if has_credentials && !has_positive_lifetime(response) {
-            Err(Refusal::MadeForCredentials)
+            Err(ReuseRefusal::MadeForCredentials)
         } else {
             Ok(())
         }

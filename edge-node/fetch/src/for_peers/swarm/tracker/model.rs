@@ -31,7 +31,7 @@ pub(super) struct Model {
 }
 
 #[derive(Debug)]
-pub(super) struct Outcome {
+pub(super) struct SwarmResult {
     /// The time until the last working member is complete, as a multiple of the limit that the links set.
     pub(super) ratio: f64,
     /// The copies that the seed has sent.
@@ -41,7 +41,7 @@ pub(super) struct Outcome {
 }
 
 impl Model {
-    pub(super) fn run(&self) -> Outcome {
+    pub(super) fn run(&self) -> SwarmResult {
         let mut tracker = Tracker::new(Duration::from_millis(250));
         let members = 1..self.uplinks.len();
         let region = |node: usize| node / self.nodes_per_region;
@@ -85,7 +85,7 @@ impl Model {
                 let copies = |counts: &dyn Fn(&&Transfer) -> bool| {
                     all.iter().filter(counts).count() as f64 / f64::from(self.pieces)
                 };
-                return Outcome {
+                return SwarmResult {
                     ratio: seconds / self.limit(),
                     seed_copies: copies(&|transfer| transfer.from == SEED),
                     crossings: copies(&|transfer| region(transfer.from) != region(transfer.to)),

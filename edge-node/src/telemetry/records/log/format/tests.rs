@@ -22,7 +22,7 @@ fn record() -> Record<'static> {
         bytes: 5_120,
         is_truncated: false,
         is_broken: false,
-        outcome: Outcome::Hit,
+        outcome: RequestOutcome::Hit,
         source: Source::Memory,
         detail: "",
         referer: b"https://www.test/",
@@ -105,7 +105,7 @@ fn each_variable_has_its_value() {
     }
     let cut = Record {
         is_truncated: true,
-        outcome: Outcome::Aborted,
+        outcome: RequestOutcome::Aborted,
         target: "*",
         ..record()
     };

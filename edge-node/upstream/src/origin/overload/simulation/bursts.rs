@@ -4,7 +4,7 @@ use super::{
     Seconds,
     origin::Capacity,
     random::Random,
-    world::{Browser, Edge, Kind, Outcome, Protection, Scenario, Step, Visit},
+    world::{Browser, Edge, FinishedRequest, Kind, Protection, Scenario, Step, Visit},
 };
 use crate::origin::overload::standing::Standing;
 
@@ -82,7 +82,7 @@ fn compare(seed: u64) -> Vec<String> {
     let burst = Burst::new(&mut random);
     let scenario = burst.scenario(&mut random);
     let control = scenario.run(Protection::Off);
-    let duration = |outcomes: &[Vec<Outcome>]| {
+    let duration = |outcomes: &[Vec<FinishedRequest>]| {
         let ends = outcomes[..burst.visitors]
             .iter()
             .flatten()
@@ -119,7 +119,7 @@ fn compare(seed: u64) -> Vec<String> {
     faults
 }
 
-fn failures(outcomes: &[Vec<Outcome>]) -> usize {
+fn failures(outcomes: &[Vec<FinishedRequest>]) -> usize {
     let all = outcomes.iter().flatten();
     all.filter(|outcome| !outcome.is_served).count()
 }

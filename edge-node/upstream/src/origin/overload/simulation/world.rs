@@ -8,7 +8,7 @@ use super::{
 };
 use crate::origin::overload::{
     flights::Ticket,
-    scheduler::{Demand, Ending, Scheduler, TICK, Verdict},
+    scheduler::{Demand, Ending, QueueVerdict, Scheduler, TICK},
     standing::{Claim, Rank, Standing},
 };
 
@@ -85,7 +85,7 @@ pub(super) struct Visit {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Outcome {
+pub(super) struct FinishedRequest {
     pub began_at: Seconds,
     pub ended_at: Seconds,
     pub is_served: bool,
@@ -109,7 +109,7 @@ enum Event {
     Reload(usize),
     /// The following events name a request.
     AtScheduler(usize),
-    Reply(usize, Option<Verdict>, bool),
+    Reply(usize, Option<QueueVerdict>, bool),
     AtOrigin(usize),
     Response(usize, Ending),
     Ended(usize, Ending),
@@ -142,13 +142,13 @@ struct World<'a> {
     requests: Vec<Request>,
     waiting: BTreeMap<Ticket, usize>,
     standings: Vec<Standing>,
-    outcomes: Vec<Vec<Outcome>>,
+    outcomes: Vec<Vec<FinishedRequest>>,
     steps_left: usize,
 }
 
 impl Scenario {
     /// Returns the outcome of each step of each visit.
-    pub(super) fn run(&self, protection: Protection) -> Vec<Vec<Outcome>> {
+    pub(super) fn run(&self, protection: Protection) -> Vec<Vec<FinishedRequest>> {
         let workers = match protection {
             Protection::Declared(workers) => Some(workers),
             Protection::Off | Protection::Default => None,
@@ -219,8 +219,8 @@ impl World<'_> {
             Event::Reply(id, verdict, is_overloaded) => {
                 self.is_overloaded[self.requests[id].edge] = is_overloaded;
                 match verdict {
-                    Some(Verdict::Send) => self.send(id),
-                    Some(Verdict::Refuse) => self.refuse(id),
+                    Some(QueueVerdict::Send) => self.send(id),
+                    Some(QueueVerdict::Refuse) => self.refuse(id),
                     None => {}
                 }
             }
@@ -322,7 +322,7 @@ impl World<'_> {
         }
     }
 
-    fn reply(&mut self, id: usize, verdict: Option<Verdict>) {
+    fn reply(&mut self, id: usize, verdict: Option<QueueVerdict>) {
         let reply = Event::Reply(id, verdict, self.scheduler.is_overloaded(self.now));
         self.plan(self.edge(id).to_scheduler / 2.0, reply);
     }
@@ -371,7 +371,7 @@ impl World<'_> {
         let previous = self.outcomes[visit]
             .last()
             .map_or(0.0, |last| last.ended_at);
-        self.outcomes[visit].push(Outcome {
+        self.outcomes[visit].push(FinishedRequest {
             began_at: previous + step.pause,
             ended_at: self.now,
             is_served,
