@@ -12,6 +12,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use jiff::{
+    Timestamp,
+    civil::{Date, DateTime},
+    tz::Offset,
+};
 use tokio::time::Instant;
 
 use crate::{debug_by_name, process::test_variable};
@@ -113,16 +118,16 @@ impl Moment {
     }
 }
 
-/// Converts days since 1970-01-01 to year, month and day (Howard Hinnant's `civil_from_days`).
-pub fn civil_date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let era_day = days % 146_097;
-    let era_year = (era_day - era_day / 1_460 + era_day / 36_524 - era_day / 146_096) / 365;
-    let year_day = era_day - (365 * era_year + era_year / 4 - era_year / 100);
-    let shifted = (5 * year_day + 2) / 153;
-    let month = (shifted + 2) % 12 + 1;
-    let year = days / 146_097 * 400 + era_year + u64::from(month <= 2);
-    (year, month, year_day - (153 * shifted + 2) / 5 + 1)
+/// Converts Unix milliseconds to a date and time in UTC. Later times than the year 9999 count as its end.
+pub fn utc(unix_ms: u64) -> DateTime {
+    let time = Timestamp::UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms));
+    Offset::UTC.to_datetime(time.unwrap_or(Timestamp::MAX))
+}
+
+/// Returns the start of a day in UTC, in Unix milliseconds. Days before 1970 start at 0.
+pub fn day_start_ms(date: Date) -> u64 {
+    let since_epoch = date.duration_since(Date::constant(1970, 1, 1));
+    u64::try_from(since_epoch.as_millis()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -130,6 +135,13 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+
+    #[test]
+    fn times_outside_the_calendar_are_clamped() {
+        assert_eq!(utc(u64::MAX).year(), 9999);
+        assert_eq!(day_start_ms(Date::constant(1969, 12, 1)), 0);
+        assert_eq!(day_start_ms(utc(951_825_600_000).date()), 951_782_400_000);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn elapsed_time_includes_a_suspend_and_ignores_a_clock_set_back() {

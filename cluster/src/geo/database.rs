@@ -12,7 +12,7 @@ use std::{
 };
 
 use maxminddb::{Reader, WithinOptions};
-use runtime::{clock::civil_date, process::memory::read_constant, sync::locked};
+use runtime::{clock::utc, process::memory::read_constant, sync::locked};
 use serde::de::IgnoredAny;
 
 use super::{GeoPoint, archive::unpacked, record::Record};
@@ -281,11 +281,8 @@ impl GeoDb {
             Layout::City => "city",
             Layout::Country => "country only",
         };
-        let (year, month, day) = civil_date(meta.build_epoch / 86_400);
-        format!(
-            "{}, {shape}, built {year:04}-{month:02}-{day:02}",
-            meta.database_type
-        )
+        let built = utc(meta.build_epoch.saturating_mul(1_000)).date();
+        format!("{}, {shape}, built {built}", meta.database_type)
     }
 }
 
@@ -621,17 +618,6 @@ mod tests {
         assert!(all.keys().all(|code| code.len() == 2));
         for code in ["FR", "RE", "TV", "US"] {
             assert!(all.contains_key(code), "{code}");
-        }
-    }
-
-    #[test]
-    fn day_numbers_are_converted_to_dates() {
-        for (days, date) in [
-            (0, (1970, 1, 1)),
-            (11_016, (2000, 2, 29)),
-            (20_454, (2026, 1, 1)),
-        ] {
-            assert_eq!(civil_date(days), date);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use cluster::wire::{REQUESTS, RecentRequest, RequestRow};
+use runtime::clock::utc;
 
 use super::{Api, client::encoded, doctor::wrapped, table, tables::plain};
 use crate::api::requests::RecentRequests;
@@ -107,13 +108,7 @@ fn text(recent: &RecentRequests, by: Option<&str>) -> String {
 }
 
 fn request_text(request: &RecentRequest) -> String {
-    let second = request.at_ms / 1000 % 86_400;
-    let time = format!(
-        "{:02}:{:02}:{:02}",
-        second / 3_600,
-        second / 60 % 60,
-        second % 60
-    );
+    let time = utc(request.at_ms).strftime("%T");
     let address = request.address.map(|address| address.to_string());
     let from = [
         Some(&request.client),

@@ -17,6 +17,7 @@ use cluster::{
         SitesPutResponse, SitesResponse,
     },
 };
+use runtime::clock::utc;
 use settings::network::Network;
 
 use self::file::{FileSite, SiteFile};
@@ -298,7 +299,7 @@ fn switches_text(subject: &str, switches: &Switches) -> String {
         ));
     }
     if let Some(until_ms) = switches.develop_until_ms {
-        let until = format_time(until_ms / 1000);
+        let until = utc(until_ms).strftime("%F %T");
         text.push_str(&format!(
             "{subject}: development mode until {until} UTC, then a purge\n"
         ));
@@ -529,7 +530,7 @@ fn history_table(history: &SiteHistory) -> String {
     let rows = history.versions.iter().map(|version| {
         [
             version.version.to_string(),
-            format_time(version.at_ms / 1000),
+            utc(version.at_ms).strftime("%F %T").to_string(),
             match version.action {
                 SiteAction::Put => "put".to_owned(),
                 SiteAction::File => "from the file".to_owned(),
@@ -553,26 +554,6 @@ fn history_table(history: &SiteHistory) -> String {
         }
         None => table,
     }
-}
-
-/// Formats a date and time in UTC, using Howard Hinnant's days-to-date algorithm.
-fn format_time(unix_s: u64) -> String {
-    let days = unix_s / 86_400;
-    let second = unix_s % 86_400;
-    let since_march = days + 719_468;
-    let era = since_march / 146_097;
-    let day_of_era = since_march % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted + 2) / 5 + 1;
-    let month = (shifted + 2) % 12 + 1;
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let hour = second / 3_600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
 }
 
 #[cfg(test)]
@@ -668,18 +649,6 @@ mod tests {
             ),
         ] {
             assert_eq!(error.to_string(), reported);
-        }
-    }
-
-    #[test]
-    fn a_time_is_shown_as_a_date() {
-        for (unix_s, reported) in [
-            (0, "1970-01-01 00:00:00"),
-            (951_782_399, "2000-02-28 23:59:59"),
-            (951_782_400, "2000-02-29 00:00:00"),
-            (4_107_542_400, "2100-03-01 00:00:00"),
-        ] {
-            assert_eq!(format_time(unix_s), reported);
         }
     }
 

@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use cluster::wire::{Figures, NamedFigures, SUMMARY_INTERVAL, Share, TOP, TopResponse};
+use runtime::clock::utc;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
@@ -134,16 +135,13 @@ impl Drop for Keys {
 fn screen(response: &TopResponse, lines: usize) -> String {
     let now = &response.now;
     let seconds = response.seconds.max(SUMMARY_INTERVAL.as_secs_f64());
-    let second = response.at / 1_000 % 86_400;
+    let time = utc(response.at).strftime("%T");
     let of = response
         .site
         .as_deref()
         .map_or_else(|| "all sites".to_owned(), site_name);
     let mut text = format!(
-        "{:02}:{:02}:{:02} UTC, {of}: {} requests/s, {} from cache, {}bit/s\n",
-        second / 3_600,
-        second / 60 % 60,
-        second % 60,
+        "{time} UTC, {of}: {} requests/s, {} from cache, {}bit/s\n",
         rate(now.requests, seconds),
         percent(now.hits, now.requests),
         bits(now.bytes, seconds),

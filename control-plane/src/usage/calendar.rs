@@ -2,15 +2,14 @@
 
 use std::{fmt, str::FromStr};
 
-use runtime::clock::civil_date;
+use jiff::{ToSpan as _, civil::Date};
+use runtime::clock::{day_start_ms, utc};
 
 /// Minutes per hour.
 pub(crate) const HOUR: u32 = 60;
 /// Minutes per day.
 pub(crate) const DAY: u32 = 24 * HOUR;
 const MINUTE_MS: u64 = 60_000;
-/// The supported years: four digits, starting at the Unix epoch.
-const YEARS: std::ops::RangeInclusive<u64> = 1970..=9999;
 
 /// Converts Unix milliseconds to minutes.
 pub(crate) fn minute_of(ms: u64) -> u32 {
@@ -24,77 +23,54 @@ pub(crate) fn ms_of(minute: u32) -> u64 {
 
 /// Returns the day of the month, starting at 1.
 pub(crate) fn day_of_month(minute: u32) -> u64 {
-    civil_date(u64::from(minute / DAY)).2
+    utc(ms_of(minute)).day().unsigned_abs().into()
 }
 
 /// Formats a date as `2026-12-18`.
 pub(crate) fn date(minute: u32) -> String {
-    let (year, month, day) = civil_date(u64::from(minute / DAY));
-    format!("{year:04}-{month:02}-{day:02}")
+    utc(ms_of(minute)).date().to_string()
 }
 
 /// Formats a time as `2026-12-18T09:05:00Z`.
 pub(crate) fn timestamp(minute: u32) -> String {
-    let of_day = minute % DAY;
-    let hour = of_day / HOUR;
-    let minutes = of_day % HOUR;
-    format!("{}T{hour:02}:{minutes:02}:00Z", date(minute))
+    format!("{}Z", utc(ms_of(minute)))
 }
 
 /// Parses a date such as `2026-12-18`, and returns the first minute of that day.
 pub(crate) fn parse_date(text: &str) -> Option<u32> {
-    let (month, day) = text.rsplit_once('-')?;
-    let month: Month = month.parse().ok()?;
-    let day = digits(day, 2)?.checked_sub(1)?;
-    let at = month.start() + u32::try_from(day).ok()? * DAY;
-    (at < month.next().start()).then_some(at)
+    let minute = minute_of(day_start_ms(text.parse().ok()?));
+    // This refuses the other forms of ISO 8601, and days before 1970.
+    (date(minute) == text).then_some(minute)
 }
 
 /// A UTC month, written as `2026-12`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Month {
-    year: u64,
-    /// The month number, starting at 1.
-    month: u64,
+    first_day: Date,
 }
 
 impl Month {
     /// Returns the month that contains `minute`.
     pub(crate) fn of(minute: u32) -> Self {
-        let (year, month, _) = civil_date(u64::from(minute / DAY));
-        Self { year, month }
+        let first_day = utc(ms_of(minute)).date().first_of_month();
+        Self { first_day }
     }
 
     /// Returns the first minute of the month.
     pub(crate) fn start(self) -> u32 {
-        // Howard Hinnant's `days_from_civil`: years begin in March.
-        let year = self.year - u64::from(self.month <= 2);
-        let era = year / 400;
-        let era_year = year % 400;
-        let year_day = (153 * ((self.month + 9) % 12) + 2) / 5;
-        let era_day = era_year * 365 + era_year / 4 - era_year / 100 + year_day;
-        let day = era * 146_097 + era_day - 719_468;
-        u32::try_from(day).map_or(u32::MAX, |day| day.saturating_mul(DAY))
+        minute_of(day_start_ms(self.first_day))
     }
 
     /// Returns the following month.
     pub(crate) fn next(self) -> Self {
-        match self.month {
-            12 => Self {
-                year: self.year + 1,
-                month: 1,
-            },
-            month => Self {
-                month: month + 1,
-                ..self
-            },
-        }
+        let first_day = self.first_day.saturating_add(1.month());
+        Self { first_day }
     }
 }
 
 impl fmt::Display for Month {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:04}-{:02}", self.year, self.month)
+        self.first_day.strftime("%Y-%m").fmt(f)
     }
 }
 
@@ -107,19 +83,10 @@ impl FromStr for Month {
     type Err = InvalidMonth;
 
     fn from_str(text: &str) -> Result<Self, InvalidMonth> {
-        let parts = text.split_once('-');
-        let parts = parts.and_then(|(year, month)| Some((digits(year, 4)?, digits(month, 2)?)));
-        match parts {
-            Some((year, month @ 1..=12)) if YEARS.contains(&year) => Ok(Self { year, month }),
-            _ => Err(InvalidMonth(text.chars().take(40).collect())),
-        }
+        let start = parse_date(&format!("{text}-01"));
+        let invalid = || InvalidMonth(text.chars().take(40).collect());
+        start.map(Self::of).ok_or_else(invalid)
     }
-}
-
-/// Parses a number of exactly `count` digits.
-fn digits(text: &str, count: usize) -> Option<u64> {
-    let fits = text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit());
-    fits.then(|| text.parse().ok())?
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use aws_lc_rs::{digest, hmac};
 use data_encoding::HEXLOWER;
 use http::Method;
-use runtime::clock::civil_date;
+use runtime::clock::utc;
 
 /// SHA-256 of the empty body.
 const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -30,12 +30,9 @@ impl Signer<'_> {
         path: &str,
         now_s: u64,
     ) -> [(&'static str, String); 3] {
-        let (year, month, day) = civil_date(now_s / 86_400);
-        let hour = now_s / 3_600 % 24;
-        let minute = now_s / 60 % 60;
-        let second = now_s % 60;
-        let date = format!("{year:04}{month:02}{day:02}");
-        let time = format!("{date}T{hour:02}{minute:02}{second:02}Z");
+        let now = utc(now_s * 1_000);
+        let date = now.strftime("%Y%m%d");
+        let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
         let request = format!(
             "{method}\n{path}\n\nhost:{host}\nx-amz-content-sha256:{EMPTY_SHA256}\nx-amz-date:{time}\n\n\
              {SIGNED_HEADERS}\n{EMPTY_SHA256}"

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use runtime::clock::civil_date;
+use jiff::ToSpan as _;
+use runtime::clock::{day_start_ms, utc};
 
-const DAY_MS: u64 = 86_400_000;
 /// The part of the allowance after which the edge gets no more visitors. The rest covers packet headers, which are not
 /// counted, peers, and visitors who are slow to leave.
 const USABLE: f64 = 0.95;
@@ -24,23 +24,17 @@ pub struct Allowance {
 impl Allowance {
     /// Returns the billing month that contains `now_ms`, in Unix milliseconds.
     pub fn month(self, now_ms: u64) -> Range<u64> {
-        let first_of_month = |day: u64| day + 1 - civil_date(day).2;
-        // A month that is too short resets on its last day.
-        let reset_in_month = |day: u64| {
-            let first = first_of_month(day);
-            (first + u64::from(self.reset_day))
-                .min(first_of_month(first + 31))
-                .saturating_sub(1)
+        let this_month = utc(now_ms).date().first_of_month();
+        let reset = |months_ahead: i32| {
+            let first = this_month.saturating_add(months_ahead.months());
+            let day = first.saturating_add((i32::from(self.reset_day) - 1).days());
+            day_start_ms(day.min(first.last_of_month()))
         };
-        let today = now_ms / DAY_MS;
-        let first = first_of_month(today);
-        let reset = reset_in_month(today);
-        let (start, end) = if reset <= today {
-            (reset, reset_in_month(first + 31))
+        if reset(0) <= now_ms {
+            reset(0)..reset(1)
         } else {
-            (first.checked_sub(1).map_or(0, reset_in_month), reset)
-        };
-        start * DAY_MS..end * DAY_MS
+            reset(-1)..reset(0)
+        }
     }
 
     /// Checks whether the edge must get no more visitors after `used` bytes.
@@ -66,6 +60,7 @@ mod tests {
     use super::*;
     use crate::load::Shedder;
 
+    const DAY_MS: u64 = 86_400_000;
     /// 2026-01-01.
     const NEW_YEAR_MS: u64 = 20_454 * DAY_MS;
 

@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use cluster::{crypto::identity::PublicKey, membership::node::NodeId, wire::Trust};
-use runtime::clock::civil_date;
+use runtime::clock::utc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
@@ -265,11 +265,7 @@ impl Invitation {
 
 /// Formats a time such as `2026-12-18 09:05 UTC`.
 pub(crate) fn format_time(unix_ms: u64) -> String {
-    let minutes = unix_ms / 60_000;
-    let (year, month, day) = civil_date(minutes / 1_440);
-    let hour = minutes / 60 % 24;
-    let minute = minutes % 60;
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
+    utc(unix_ms).strftime("%F %R UTC").to_string()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use cluster::{
     membership::node::NodeId,
     wire::{SHARES_MAX, Share, SiteSummary, Summaries, SummariesAck, Summary, top_k::TopNames},
 };
-use runtime::clock::civil_date;
+use runtime::clock::{day_start_ms, utc};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of site rows per request: 2 MB.
@@ -194,8 +194,7 @@ fn day(ms: u64) -> u64 {
 }
 
 fn month(ms: u64) -> u64 {
-    let (year, month, _) = civil_date(day(ms));
-    year * 12 + month
+    day_start_ms(utc(ms).date().first_of_month())
 }
 
 /// Merges `next` into `one`.
