@@ -58,12 +58,10 @@ use crate::{
     store::{
         Change, CommitOutcome, Condition, Store, StoreError, json,
         mirror::{self, Mirror, wait_until},
+        update,
         versions::{Document, next_version},
     },
 };
-
-/// Maximum number of attempts for an operation that conflicts with concurrent changes.
-const ATTEMPTS_MAX: usize = 16;
 
 /// The reason why certificates cannot be changed or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,7 +176,7 @@ impl Certificates {
         extra_changes: Vec<Change>,
         term: Option<&Condition>,
     ) -> Result<u64, CertificatesError> {
-        for _ in 0..ATTEMPTS_MAX {
+        update(CertificatesError::Busy, || async {
             let before = self.snapshot();
             if let Some(expected) = expected {
                 let mut ids = replacements.iter().map(|(id, _)| id);
@@ -214,7 +212,7 @@ impl Certificates {
                     }
                     // The change is committed even if the watch does not report it in time.
                     wait_until(self.subscribe(), |now| now.version() >= version).await;
-                    return Ok(version);
+                    return Ok(Some(version));
                 }
                 CommitOutcome::Conflict => {
                     if let Some(term) = term
@@ -224,12 +222,13 @@ impl Certificates {
                     }
                     if !wait_until(self.subscribe(), |now| now.revision() > before.revision()).await
                     {
-                        break;
+                        return Err(CertificatesError::Busy);
                     }
                 }
             }
-        }
-        Err(CertificatesError::Busy)
+            Ok(None)
+        })
+        .await
     }
 
     /// Asks the control plane that holds the lease to renew a certificate immediately.
@@ -410,9 +409,7 @@ fn unreadable<E: ToString>(key: &str) -> impl FnOnce(E) -> CertificatesError {
 
 /// Loads all certificates, and returns them with the revision to watch from.
 async fn load(store: &Store) -> Result<(Snapshot, u64), CertificatesError> {
-    let listed = store
-        .list_with_head(KEY_PREFIX, SET_KEY, ATTEMPTS_MAX)
-        .await?;
+    let listed = store.list_with_head(KEY_PREFIX, SET_KEY).await?;
     let (_, items, revision) = listed.ok_or(CertificatesError::Busy)?;
     let mut snapshot = Snapshot::default();
     for item in items {

@@ -58,11 +58,10 @@ use crate::{
     store::{
         Change, Item, Store, StoreError,
         mirror::{self, Mirror, wait_until},
+        update,
     },
 };
 
-/// Maximum number of attempts when a change conflicts with concurrent ones.
-const ATTEMPTS_MAX: usize = 64;
 /// Maximum number of warnings at startup about site entries that can never match.
 const LOGGED_MAX: usize = 20;
 
@@ -263,11 +262,11 @@ impl Sites {
             .acquire()
             .await
             .map_err(|_| ChangeError::Busy)?;
-        for _ in 0..ATTEMPTS_MAX {
+        update(ChangeError::Busy, || async {
             let before = self.snapshot();
             let (planned, results) = self.plan_changes(&before, &edits, &members).await?;
             if planned.changed.is_empty() {
-                return Ok(results);
+                return Ok(Some(results));
             }
             let diffs = results.iter().map(|result| (&result.site, &result.diff));
             let entries = journal_entries::entries(&before, &planned, diffs);
@@ -276,10 +275,11 @@ impl Sites {
                 for (site, record) in &planned.changed {
                     info!(site, version, by = record.by, action = ?record.action, "site changed");
                 }
-                return Ok(results);
+                return Ok(Some(results));
             }
-        }
-        Err(ChangeError::Busy)
+            Ok(None)
+        })
+        .await
     }
 
     /// Stores a change of `before`. Returns false if another change came first; the snapshot then includes that one.

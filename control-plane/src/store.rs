@@ -32,6 +32,8 @@ use tokio::sync::mpsc;
 pub(crate) use self::etcd::Database;
 pub use self::etcd::EtcdConfig;
 
+/// Maximum number of attempts at an operation that conflicts with concurrent changes.
+const ATTEMPTS_MAX: usize = 64;
 /// Maximum key length, in bytes.
 const KEY_BYTES_MAX: usize = 512;
 /// Maximum value size, in bytes. etcd limits requests to 1.5 MiB.
@@ -363,14 +365,13 @@ impl Store {
     }
 
     /// Returns the item `head`, a consistent view of all items under `prefix`, and the revision to watch from. Every
-    /// change to those items must also write `head`. Returns `None` if all `attempts_max` attempts raced with a change.
+    /// change to those items must also write `head`. Returns `None` if all attempts raced with a change.
     pub(crate) async fn list_with_head(
         &self,
         prefix: &str,
         head: &str,
-        attempts_max: usize,
     ) -> Result<Option<(Option<Item>, Vec<Item>, u64)>, StoreError> {
-        for _ in 0..attempts_max {
+        for _ in 0..ATTEMPTS_MAX {
             let found = self.get(head).await?;
             let (items, revision) = self.list_all(prefix).await?;
             // If `head` changed, the pages may belong to different versions.
@@ -434,6 +435,22 @@ impl Store {
 }
 
 runtime::debug_by_name!(Store);
+
+/// Changes documents that other control planes may change at the same time. `attempt` reads them, and commits its change
+/// on the condition that they are still the same. It returns `None` after a conflict, and then runs again.
+///
+/// Fails with `busy` after [`ATTEMPTS_MAX`] conflicts.
+pub(crate) async fn update<T, E, F>(busy: E, attempt: impl Fn() -> F) -> Result<T, E>
+where
+    F: Future<Output = Result<Option<T>, E>>,
+{
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(done) = attempt().await? {
+            return Ok(done);
+        }
+    }
+    Err(busy)
+}
 
 /// Returns a key's family, including the slash. The store indexes recent changes by family.
 fn family(key: &str) -> &str {

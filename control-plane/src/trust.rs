@@ -39,6 +39,7 @@ use crate::{
     store::{
         Change, CommitOutcome, Condition, Item, Store, StoreError, json,
         mirror::{self, Mirror, wait_until},
+        update,
         versions::{Document, next_version},
     },
 };
@@ -48,8 +49,6 @@ const LIST_KEY: &str = "trust/list";
 const ROTATION_KEY: &str = "trust/change";
 const EXPOSED_KEY: &str = "trust/exposed";
 const APPLIED_PREFIX: &str = "trust/taken/";
-/// Maximum number of attempts when a change conflicts with concurrent ones.
-const ATTEMPTS_MAX: usize = 16;
 /// Delay before retrying after a store failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum length of a quarantine reason, and maximum number of witnesses. The whole list must fit in one store item.
@@ -287,12 +286,12 @@ impl TrustStore {
         entries: &[Entry],
         change: impl Fn(&mut Trust) -> Result<bool, StoreError>,
     ) -> Result<bool, StoreError> {
-        for _ in 0..ATTEMPTS_MAX {
+        update(busy(), || async {
             let item = self.store.get(LIST_KEY).await?;
             let revision = item.as_ref().map_or(0, |item| item.revision);
             let mut list: Trust = item.as_ref().map(read).transpose()?.unwrap_or_default();
             if !change(&mut list)? {
-                return Ok(false);
+                return Ok(Some(false));
             }
             let before = list.version;
             list.version = next_version(before, self.clock.unix_ms());
@@ -306,10 +305,11 @@ impl TrustStore {
             if let CommitOutcome::At(_) = self.store.commit(unchanged, changes).await? {
                 // Wait until the snapshot shows the new trust list. It is committed even if the wait times out.
                 wait_until(self.subscribe(), |now| now.version >= list.version).await;
-                return Ok(true);
+                return Ok(Some(true));
             }
-        }
-        Err(busy())
+            Ok(None)
+        })
+        .await
     }
 }
 

@@ -32,6 +32,7 @@ use crate::{
         backup::Backup,
         data_dir::DataDir,
         mirror::{self, Mirror},
+        update,
     },
 };
 
@@ -44,8 +45,6 @@ const KEY: &str = "tokens/all";
 const NEWER_ROLES_KEY: &str = "tokens/later";
 /// The store keys of both token lists.
 const KEYS: [&str; 2] = [KEY, NEWER_ROLES_KEY];
-/// Maximum number of attempts to commit a change that conflicts with concurrent ones.
-const ATTEMPTS_MAX: usize = 8;
 /// How often to check for a [`TokenReset`] in the data directory.
 const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The file of a [`TokenReset`] in the data directory.
@@ -256,8 +255,7 @@ impl Keyring {
                 return Ok(());
             }
         };
-        let mut tries = 0;
-        loop {
+        update(KeyringError::Conflict, || async {
             let (tokens, revisions) = self.stored().await?;
             let tokens = tokens.unwrap_or_default();
             // If the store has the new admin token already, the process was killed before it removed the reset file.
@@ -266,14 +264,9 @@ impl Keyring {
             let token = &reset.token;
             let by = "the data directory";
             let entry = Entry::new(token.created_at, by, "token", "created", &token.name);
-            if !is_new || self.commit(updated, revisions, &entry).await? {
-                break;
-            }
-            tries += 1;
-            if tries == ATTEMPTS_MAX {
-                return Err(KeyringError::Conflict);
-            }
-        }
+            Ok((!is_new || self.commit(updated, revisions, &entry).await?).then_some(()))
+        })
+        .await?;
         on_disk(dir, |dir| dir.remove(RESET_FILE)).await?;
         warn!(
             id = reset.token.id,
@@ -289,9 +282,9 @@ impl Keyring {
         by: &Caller,
         action: &str,
         at_ms: u64,
-        mut change: impl FnMut(&Tokens) -> Result<(Tokens, Token, T), TokensError>,
+        change: impl Fn(&Tokens) -> Result<(Tokens, Token, T), TokensError>,
     ) -> Result<(Token, T), KeyringError> {
-        for _ in 0..ATTEMPTS_MAX {
+        update(KeyringError::Conflict, || async {
             let (tokens, revisions) = self.stored().await?;
             let tokens = tokens.ok_or(KeyringError::Unreadable)?;
             if by.is_bootstrap() && !tokens.is_empty() {
@@ -299,11 +292,10 @@ impl Keyring {
             }
             let (changed, token, output) = change(&tokens)?;
             let entry = Entry::new(at_ms, &by.name, "token", action, &token.name);
-            if self.commit(changed, revisions, &entry).await? {
-                return Ok((token, output));
-            }
-        }
-        Err(KeyringError::Conflict)
+            let is_committed = self.commit(changed, revisions, &entry).await?;
+            Ok(is_committed.then_some((token, output)))
+        })
+        .await
     }
 
     /// Stores `tokens` if the items are still at `revisions`. Returns false if another change was committed first.

@@ -14,7 +14,7 @@ use cluster::{
 use runtime::task::spawn_blocking;
 
 use super::{
-    ATTEMPTS_MAX, OpenError, Sites,
+    OpenError, Sites,
     change::check_private_origins,
     commit::complete_pending,
     defaults, diff,
@@ -25,6 +25,7 @@ use super::{
 use crate::store::{
     backup::{Backup, IN_RECOVERY, Sources},
     mirror::wait_until,
+    update,
     versions::next_version,
 };
 
@@ -72,7 +73,7 @@ impl Sites {
     /// Takes the newest of each site from `sources`. The set gets a new version in any case.
     pub(crate) async fn recover(&self, sources: &Arc<Sources>) -> Result<(), OpenError> {
         let _lock = self.change_lock.acquire().await;
-        for _ in 0..ATTEMPTS_MAX {
+        update(OpenError::Busy, || async {
             complete_pending(&self.store).await?;
             let Plan {
                 stored,
@@ -81,13 +82,11 @@ impl Sites {
                 ..
             } = self.plan_recovery(sources).await?;
             let committed = commit_records(&self.store, &stored, updates, version, &self.private);
-            if committed.await?.is_some()
-                && wait_until(self.subscribe(), |now| now.version() >= version).await
-            {
-                return Ok(());
-            }
-        }
-        Err(OpenError::Busy)
+            let is_committed = committed.await?.is_some()
+                && wait_until(self.subscribe(), |now| now.version() >= version).await;
+            Ok(is_committed.then_some(()))
+        })
+        .await
     }
 
     async fn plan_recovery(&self, sources: &Arc<Sources>) -> Result<Plan, OpenError> {

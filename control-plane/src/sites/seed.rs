@@ -12,14 +12,14 @@ use runtime::clock::Clock;
 use tracing::info;
 
 use super::{
-    ATTEMPTS_MAX, OpenError, SitesParts,
+    OpenError, SitesParts,
     commit::{complete_pending, unchanged_since, write_in_batches},
     defaults, sealed,
     snapshot::{Record, Records, SetRecord, Snapshot},
     stored::{SET_KEY, StoredSites, changes_of_all},
 };
 use crate::store::{
-    Change, CommitOutcome, Store, json,
+    Change, CommitOutcome, Store, json, update,
     versions::{Document, next_version},
 };
 
@@ -50,7 +50,7 @@ pub(super) async fn initialize(
     let configured: BTreeMap<String, Arc<Site>> = (parts.configured.iter().cloned())
         .map(|site| Ok((site.name.clone(), Arc::new(sealed(site, secret)?))))
         .collect::<Result<_, OpenError>>()?;
-    for _ in 0..ATTEMPTS_MAX {
+    update(OpenError::Busy, || async {
         complete_pending(store).await?;
         let (mut stored, _) = StoredSites::load(store).await?;
         let floor = stored.head.version.max(parts.version_before);
@@ -84,7 +84,7 @@ pub(super) async fn initialize(
             && floor == stored.head.version
             && superseded == stored.head.superseded;
         match before {
-            Ok(before) if updates.is_empty() && is_consistent => return Ok(before),
+            Ok(before) if updates.is_empty() && is_consistent => return Ok(Some(before)),
             _ => {}
         }
         let changed = updates.len();
@@ -94,10 +94,11 @@ pub(super) async fn initialize(
                 version,
                 changed, "configured sites and new defaults written to the registry"
             );
-            return Ok(committed);
+            return Ok(Some(committed));
         }
-    }
-    Err(OpenError::Busy)
+        Ok(None)
+    })
+    .await
 }
 
 /// Re-encrypts the secrets of all sites with the current cluster secret. Returns a version of the site set; in that
@@ -108,24 +109,25 @@ pub(super) async fn reseal(
     private: &PrivateOrigins,
     clock: &Clock,
 ) -> Result<u64, OpenError> {
-    for _ in 0..ATTEMPTS_MAX {
+    update(OpenError::Busy, || async {
         complete_pending(store).await?;
         let (stored, _) = StoredSites::load(store).await?;
         let version = next_version(stored.head.version, clock.unix_ms());
         let mut updates = Records::new();
         reseal_records(&stored.records, secret, version, &mut updates);
         if updates.is_empty() {
-            return Ok(stored.head.version);
+            return Ok(Some(stored.head.version));
         }
         if let Some(committed) = commit_records(store, &stored, updates, version, private).await? {
             info!(
                 version,
                 "site secrets re-encrypted with the current cluster secret"
             );
-            return Ok(committed.version());
+            return Ok(Some(committed.version()));
         }
-    }
-    Err(OpenError::Busy)
+        Ok(None)
+    })
+    .await
 }
 
 /// Checks whether the registry has never held any sites.

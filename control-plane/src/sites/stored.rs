@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use runtime::task::spawn_blocking;
 
 use super::{
-    ATTEMPTS_MAX, OpenError,
+    OpenError,
     change::PlannedChange,
     snapshot::{Record, Records, SetRecord, Snapshot},
 };
@@ -37,9 +37,7 @@ pub(crate) struct StoredSites {
 impl StoredSites {
     /// Loads the registry. Also returns the revision to watch from.
     pub(super) async fn load(store: &Store) -> Result<(Self, u64), OpenError> {
-        let listed = store
-            .list_with_head(CURRENT_PREFIX, SET_KEY, ATTEMPTS_MAX)
-            .await?;
+        let listed = store.list_with_head(CURRENT_PREFIX, SET_KEY).await?;
         let (set, items, revision) = listed.ok_or(OpenError::Busy)?;
         let mut stored = Self::default();
         for item in items.into_iter().chain(set) {

@@ -5,8 +5,11 @@ use cluster::site::{BadSite, Site, switches::Switches};
 use runtime::task::spawn_blocking;
 use tracing::info;
 
-use super::{ATTEMPTS_MAX, ChangeError, Members, Sites, change::plan_switches};
-use crate::{journal::Entry, store::StoreError};
+use super::{ChangeError, Members, Sites, change::plan_switches};
+use crate::{
+    journal::Entry,
+    store::{StoreError, update},
+};
 
 impl Sites {
     /// Applies `change` to the switches of the site `name`, and returns them.
@@ -19,14 +22,14 @@ impl Sites {
     ) -> Result<Switches, ChangeError> {
         let _lock = self.change_lock.acquire().await;
         let context = self.context(members);
-        for _ in 0..ATTEMPTS_MAX {
+        update(ChangeError::Busy, || async {
             let before = self.snapshot();
             let now_ms = self.clock.unix_ms();
             let old = before.switches(name);
             let mut new = old.clone();
             change(&mut new);
             if new == old {
-                return Ok(new);
+                return Ok(Some(new));
             }
             let planning = spawn_blocking({
                 let before = before.clone();
@@ -43,10 +46,11 @@ impl Sites {
             };
             if self.commit(&before, &planned, &[entry]).await? {
                 info!(site = name, by, switches = ?new, "site switches changed");
-                return Ok(new);
+                return Ok(Some(new));
             }
-        }
-        Err(ChangeError::Busy)
+            Ok(None)
+        })
+        .await
     }
 }
 

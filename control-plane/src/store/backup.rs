@@ -27,8 +27,6 @@ const PREFIXES: [(&str, &str); 7] = [
     ("changes/", "changes/"),
     ("deleted/", "deleted/"),
 ];
-/// Maximum number of attempts to read a prefix while it is being changed.
-const ATTEMPTS_MAX: usize = 16;
 
 /// A backup of the store. Private keys and site secrets are encrypted with the cluster secret, which is not included.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -81,7 +79,7 @@ impl Store {
         let mut items = BTreeMap::new();
         for (prefix, head) in PREFIXES {
             let busy = || StoreError::Failed(format!("{prefix} keeps changing; try again"));
-            let listed = self.list_with_head(prefix, head, ATTEMPTS_MAX).await?;
+            let listed = self.list_with_head(prefix, head).await?;
             for item in listed.ok_or_else(busy)?.1 {
                 let value = String::from_utf8(item.value.into());
                 let value = value.map_err(|e| StoreError::Failed(format!("{}: {e}", item.key)))?;

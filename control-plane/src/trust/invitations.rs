@@ -24,7 +24,7 @@ pub(crate) use self::invitation::{
 use crate::{
     access::rights::Caller,
     journal::{Entry, add_to_commit},
-    store::{Change, CommitOutcome, Condition, Item, Store, StoreError, json},
+    store::{Change, CommitOutcome, Condition, Item, Store, StoreError, json, update},
 };
 
 /// Key prefix of the invitations in the store.
@@ -35,8 +35,6 @@ const OPEN_MAX: usize = 100;
 const STORED_MAX: usize = 300;
 /// Maximum number of invitations deleted per commit, well within a commit's limit.
 const DELETED_MAX: usize = 50;
-/// Maximum number of attempts to commit a change that conflicts with concurrent ones.
-const ATTEMPTS_MAX: usize = 8;
 /// The `kind` of the journal entries about invitations.
 const KIND: &str = "invitation";
 
@@ -142,7 +140,7 @@ impl Invitations {
         id: &str,
         by: &Caller,
     ) -> Result<Invitation, InvitationsError> {
-        for _ in 0..ATTEMPTS_MAX {
+        update(InvitationsError::Conflict, || async {
             let (mut invitation, revision) = self.load(id).await?;
             let now = self.clock.unix_ms();
             match invitation.state(now) {
@@ -153,10 +151,11 @@ impl Invitations {
             let entry = entry(now, &by.name, "withdrew", &invitation);
             if self.replace(&invitation, revision, &entry).await? {
                 info!(by = by.name, id, "invitation withdrawn");
-                return Ok(invitation);
+                return Ok(Some(invitation));
             }
-        }
-        Err(InvitationsError::Conflict)
+            Ok(None)
+        })
+        .await
     }
 
     /// Returns the secret of this invitation's token.
@@ -185,7 +184,7 @@ impl Invitations {
         trust: &Trust,
     ) -> Result<(Invitation, JoinResult), InvitationsError> {
         let Attempt { at, node, from, .. } = attempt;
-        for _ in 0..ATTEMPTS_MAX {
+        update(InvitationsError::Conflict, || async {
             let (mut invitation, revision) = self.load(id).await?;
             invitation.apply_revocations(trust);
             let users = invitation.users();
@@ -195,7 +194,7 @@ impl Invitations {
                 | JoinResult::NameTaken
                 | JoinResult::RefusedUnrecorded(_) => {
                     info!(id, %node, %from, ?outcome, "join attempt with an invitation token");
-                    return Ok((invitation, outcome));
+                    return Ok(Some((invitation, outcome)));
                 }
                 JoinResult::Admitted => ("joined with", format!("from {from}")),
                 JoinResult::Refused(State::Used) => (
@@ -212,7 +211,7 @@ impl Invitations {
                 ..entry(*at, node.as_str(), action, &invitation)
             };
             if !self.replace(&invitation, revision, &entry).await? {
-                continue;
+                return Ok(None);
             }
             match outcome {
                 JoinResult::Refused(state) => warn!(
@@ -221,9 +220,9 @@ impl Invitations {
                 ),
                 _ => info!(id, %node, %from, "machine joined with an invitation token"),
             }
-            return Ok((invitation, outcome));
-        }
-        Err(InvitationsError::Conflict)
+            Ok(Some((invitation, outcome)))
+        })
+        .await
     }
 
     /// Reads an invitation and its revision from the store.

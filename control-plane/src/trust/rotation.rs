@@ -24,8 +24,7 @@ use tokio::{
 use tracing::{error, info, warn};
 
 use super::{
-    APPLIED_PREFIX, ATTEMPTS_MAX, EXPOSED_KEY, RETRY_DELAY, ROTATION_KEY, RotationState,
-    TrustStore, busy,
+    APPLIED_PREFIX, EXPOSED_KEY, RETRY_DELAY, ROTATION_KEY, RotationState, TrustStore, busy,
     change::{Recipients, RotationStatus, SecretRotation, Step, StepFailure},
     delivery::Delivery,
     is_revoked,
@@ -38,7 +37,7 @@ use crate::{
     nodes::topology::Topology,
     purge_log::{known_edges::KnownEdges, receipts::Receipts},
     sites::Sites,
-    store::{Change, CommitOutcome, Condition, StoreError, json, mirror::wait_until},
+    store::{Change, CommitOutcome, Condition, StoreError, json, mirror::wait_until, update},
 };
 
 /// Time allowed for in-flight messages that use the old secret to arrive.
@@ -253,7 +252,7 @@ impl Rotation {
 
     /// Starts a rotation.
     pub(crate) async fn start(&self, by: &str) -> Result<(), RotationError> {
-        for _ in 0..ATTEMPTS_MAX {
+        update(busy().into(), || async {
             let (last, revision) = self.trust_store.load_rotation().await?;
             if last.as_ref().is_some_and(SecretRotation::is_running) {
                 return Err(RotationError::Running);
@@ -282,33 +281,32 @@ impl Rotation {
                 .await?
             {
                 info!(by, "cluster secret rotation started");
-                return Ok(());
+                return Ok(Some(()));
             }
-        }
-        Err(busy().into())
+            Ok(None)
+        })
+        .await
     }
 
     /// Starts a rotation. If one is already running, schedules another after it that excludes the nodes revoked since.
     pub(crate) async fn start_or_queue(&self, by: &str) -> Result<(), RotationError> {
-        for _ in 0..ATTEMPTS_MAX {
+        update(busy().into(), || async {
             match self.start(by).await {
                 Err(RotationError::Running) => {}
-                other => return other,
+                other => return other.map(Some),
             }
             let (last, revision) = self.trust_store.load_rotation().await?;
             let Some(mut running) = last.filter(SecretRotation::is_running) else {
-                continue;
+                return Ok(None);
             };
             running.again = Some(by.to_owned());
-            if self
+            let is_committed = self
                 .trust_store
                 .store_rotation(&running, revision, &[])
-                .await?
-            {
-                return Ok(());
-            }
-        }
-        Err(busy().into())
+                .await?;
+            Ok(is_committed.then_some(()))
+        })
+        .await
     }
 
     /// Drives rotations until the future is dropped.
