@@ -24,6 +24,7 @@ use cluster::{
     membership::{Membership, node::NodeId},
     wire::Zone,
 };
+use runtime::process::metrics::{as_i64, raise_all};
 use runtime::{
     clock::Clock,
     conditions::Condition,
@@ -34,7 +35,7 @@ use runtime::{
 };
 use serde::{Deserialize, Serialize};
 use sites::Sites;
-use state::metrics::{Metrics, as_i64, raise_all};
+use state::metrics::Metrics;
 use steering::{
     dns::server::NameServer,
     health::{

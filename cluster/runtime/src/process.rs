@@ -1,13 +1,15 @@
 //! Process infrastructure shared by both programs: logging, signals and configuration changes ([`reload`]); the data
 //! [`directory`] and its [`owner`], [atomic replacement](replace) of its files, and background writes ([`write_behind`]); and, for
 //! upgrades, [`sockets`] that outlive a process, the [`handover`] to a new process, and systemd notifications
-//! ([`notify`]). [`lifecycle`] has the steps that both programs share, and [`memory`] the limit on their memory.
+//! ([`notify`]). [`lifecycle`] has the steps that both programs share, [`memory`] the limit on their memory, and
+//! [`metrics`] the table in which they declare their metrics.
 
 pub mod directory;
 pub mod handover;
 pub mod json_file;
 pub mod lifecycle;
 pub mod memory;
+pub mod metrics;
 pub mod notify;
 pub mod owner;
 pub mod reload;

@@ -12,17 +12,20 @@ use cluster::{
     site::Site,
     wire::{CertificateKind, CertificateState, CertificateStatus},
 };
+use runtime::process::metrics::set;
 
 use super::{
     needs::{CertificateContext, NeededCertificates, UnissuableReason, is_covered},
     snapshot::{Snapshot, StoredCertificate},
 };
-use crate::metrics::{CERTIFICATES_MAX, Certificates};
+use crate::metrics::Sample;
 
 /// A certificate is `ending` in the last sixth of its lifetime. Renewal is due earlier, when a third is left.
 const ENDING_SHARE: u64 = 6;
 /// Upper limit of the `ending` period, for long-lived certificates such as those valid for a year.
 const ENDING_S_MAX: u64 = 21 * 86_400;
+/// Maximum number of certificates with a time series for their expiry. Those that expire first are exported.
+const EXPIRY_SERIES_MAX: usize = 100;
 
 /// A live edge that serves HTTPS, and its version of the certificate set.
 pub(crate) type Edge = (NodeId, u64);
@@ -173,8 +176,8 @@ impl View<'_> {
     }
 }
 
-/// Computes the metrics for the certificates that sites need.
-pub(crate) fn metrics(statuses: &[CertificateStatus]) -> Certificates {
+/// Sets the metrics of the certificates that sites need.
+pub(crate) fn set_metrics(sample: &Sample, statuses: &[CertificateStatus]) {
     let states = [
         ("valid", CertificateState::Valid),
         ("ending", CertificateState::Ending),
@@ -184,14 +187,16 @@ pub(crate) fn metrics(statuses: &[CertificateStatus]) -> Certificates {
         ("impossible", CertificateState::Impossible),
     ];
     let needed = || statuses.iter().filter(|one| !one.sites.is_empty());
-    let count = |state| needed().filter(|one| one.state == state).count();
-    let ends = needed().filter_map(|one| Some((one.not_after? / 1000, one.id.clone())));
-    let mut ends: Vec<_> = ends.collect();
-    ends.sort_unstable();
-    ends.truncate(CERTIFICATES_MAX);
-    Certificates {
-        states: states.map(|(label, state)| (label, count(state))).into(),
-        expiries: ends,
+    for (label, state) in states {
+        let count = needed().filter(|one| one.state == state).count();
+        set(&sample.certificates, &[label], count);
+    }
+    let ends = needed().filter_map(|one| Some((one.not_after? / 1000, &one.id)));
+    for (end_s, id) in BTreeSet::from_iter(ends)
+        .into_iter()
+        .take(EXPIRY_SERIES_MAX)
+    {
+        set(&sample.certificate_ends, &[id], end_s);
     }
 }
 
@@ -345,12 +350,19 @@ mod tests {
         assert_eq!(own.state, CertificateState::Ordering);
         assert!(status_of("internal:e.internal").renews_at.is_some());
 
-        let measured = metrics(&all);
-        let states: Vec<_> = measured.states.iter().map(|(_, count)| *count).collect();
-        // The expired certificate is not counted, because no site uses it.
-        assert_eq!(states, [2, 1, 0, 3, 1, 1]);
-        let first = (NOW + 10 * DAY, "www".to_owned());
-        assert_eq!(measured.expiries.first(), Some(&first));
+        let text = crate::metrics::Metrics::new().render(|sample| set_metrics(sample, &all));
+        for series in [
+            "certificates{state=\"valid\"} 2".to_owned(),
+            "certificates{state=\"ending\"} 1".to_owned(),
+            // The expired certificate is not counted, because no site uses it.
+            "certificates{state=\"expired\"} 0".to_owned(),
+            "certificates{state=\"ordering\"} 3".to_owned(),
+            "certificates{state=\"failed\"} 1".to_owned(),
+            "certificates{state=\"impossible\"} 1".to_owned(),
+            format!("seconds{{certificate=\"www\"}} {}", NOW + 10 * DAY),
+        ] {
+            assert!(text.lines().any(|line| line.ends_with(&series)), "{series}");
+        }
     }
 
     #[test]

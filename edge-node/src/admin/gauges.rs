@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use cache::TierUsage;
 use cluster::{membership::node::Phase, wire::Outage};
-use state::metrics::{as_i64, raise, raise_all};
+use runtime::process::metrics::{as_i64, raise, raise_all};
 
 use super::Admin;
 
@@ -33,7 +33,7 @@ impl Admin {
         };
         metrics.tier("disk", on_disk);
         let counters = &metrics.cache;
-        counters.fills.set(as_i64(self.cache.fill_count() as u64));
+        counters.fills.set(as_i64(self.cache.fill_count()));
         counters.disk_limit.set(as_i64(disk.limit_bytes));
         counters.data_dir_up.set(i64::from(!disk.is_absent));
         for (counter, total) in [
@@ -58,8 +58,8 @@ impl Admin {
         let metrics = &self.metrics.purges;
         let (scopes, bytes) = purges.size();
         metrics.seq.set(as_i64(purges.applied().seq));
-        metrics.scopes.set(as_i64(scopes as u64));
-        metrics.table_bytes.set(as_i64(bytes as u64));
+        metrics.scopes.set(as_i64(scopes));
+        metrics.table_bytes.set(as_i64(bytes));
         metrics.outage.set(match purges.outage() {
             None => 0,
             Some(Outage::Serving) => 1,

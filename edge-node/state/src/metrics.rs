@@ -23,11 +23,11 @@ use cluster::{
     wire::{self, origin_id},
 };
 use http::StatusCode;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry, TextEncoder, core::Collector,
+use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntGauge, Registry};
+use runtime::{
+    process::metrics::{self, as_i64, count, raise, registered, set},
+    sync::locked,
 };
-use runtime::sync::locked;
 use serve::{
     connection::{country::Country, protocol::ProtocolVersions},
     floods::Flood,
@@ -69,35 +69,9 @@ pub struct Metrics {
     tls: TlsMetrics,
 }
 
-/// Creates a metric without labels, or a metric family with labels.
-macro_rules! family {
-    ($kind:ident, $name:literal, $help:literal) => {
-        $kind::new($name, $help)
-    };
-    ($kind:ident, $name:literal, $help:literal, $labels:tt) => {
-        $kind::new(Opts::new($name, $help), &$labels)
-    };
-}
-
-/// Declares the metrics of a part, each with its name, help text and labels.
-macro_rules! metrics {
-    ($(#[$about:meta])* $part:ident {
-        $($field:ident: $kind:ident($name:literal, $help:literal $(, $labels:tt)?),)*
-    }) => {
-        $(#[$about])*
-        pub struct $part { $(#[doc = $help] pub $field: $kind,)* }
-
-        impl $part {
-            fn new(registry: &Registry) -> Self {
-                Self { $($field: registered(registry, family!($kind, $name, $help $(, $labels)?)),)* }
-            }
-        }
-    };
-}
-
-metrics! {
+runtime::metrics! {
     /// Metrics of visitor requests.
-    RequestMetrics {
+    pub struct RequestMetrics {
         answered: IntCounterVec("edge_requests_total",
             "Requests on the public listener, by outcome", ["site", "outcome"]),
         responses: IntCounterVec("edge_responses_total",
@@ -127,9 +101,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of the access log.
-    LogMetrics {
+    pub struct LogMetrics {
         written: IntCounter("edge_access_log_lines_total",
             "Lines written to the access log"),
         dropped: IntCounter("edge_access_log_dropped_total",
@@ -137,9 +111,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of requests to origins.
-    OriginMetrics {
+    pub struct OriginMetrics {
         requests: IntCounterVec("edge_origin_requests_total",
             "Requests sent to origins, revalidations and retries included", ["site"]),
         response_bytes: IntCounterVec("edge_origin_response_bytes_total",
@@ -156,9 +130,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of the memory and disk caches.
-    CacheMetrics {
+    pub struct CacheMetrics {
         bytes: IntGaugeVec("edge_cache_bytes",
             "Bytes in use by the cache", ["tier"]),
         objects: IntGaugeVec("edge_cache_objects",
@@ -196,9 +170,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of requests between edges.
-    PeerMetrics {
+    pub struct PeerMetrics {
         requests: IntCounterVec("edge_peer_requests_total",
             "Requests to peers for objects, and for pieces of large ones, by result",
             ["peer", "result"]),
@@ -234,9 +208,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of purges.
-    PurgeMetrics {
+    pub struct PurgeMetrics {
         seq: IntGauge("edge_purge_seq_applied",
             "Sequence number of the last purge applied"),
         scopes: IntGauge("edge_purge_scopes",
@@ -252,9 +226,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of steering by DNS.
-    DnsMetrics {
+    pub struct DnsMetrics {
         queries: IntCounterVec("edge_dns_queries_total",
             "DNS queries, by result", ["result"]),
         address_up: IntGaugeVec("edge_dns_address_up",
@@ -268,9 +242,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of this node and the cluster.
-    ClusterMetrics {
+    pub struct ClusterMetrics {
         build: IntGaugeVec("edge_build_info",
             "Always 1; the version is in the label", ["version"]),
         members: IntGaugeVec("edge_members",
@@ -292,9 +266,9 @@ metrics! {
     }
 }
 
-metrics! {
+runtime::metrics! {
     /// Metrics of TLS with clients.
-    TlsMetrics {
+    pub struct TlsMetrics {
         handshakes: IntCounterVec("edge_tls_handshakes_total",
             "TLS handshakes with clients, by result; version and resumed are set only on success",
             ["result", "version", "resumed"]),
@@ -304,16 +278,6 @@ metrics! {
         certificates_failing: IntGauge("edge_certificates_failing",
             "Names whose last certificate order failed; see the log for the reason"),
     }
-}
-
-fn registered<F: Collector + Clone + 'static>(
-    registry: &Registry,
-    family: prometheus::Result<F>,
-) -> F {
-    let family = family.expect("a valid name");
-    let registering = registry.register(Box::new(family.clone()));
-    registering.expect("names are unique");
-    family
 }
 
 /// The metrics of one site, resolved once.
@@ -350,13 +314,7 @@ impl Metrics {
     ///
     /// Panics if two metrics have the same name, a mistake in this file that any test finds.
     pub fn new() -> Arc<Self> {
-        let registry = Registry::new();
-        #[cfg(target_os = "linux")]
-        registry
-            .register(Box::new(
-                prometheus::process_collector::ProcessCollector::for_self(),
-            ))
-            .expect("names are unique");
+        let registry = metrics::registry();
         let duration = HistogramOpts::new(
             "edge_request_duration_seconds",
             "Time from the request headers to the response headers",
@@ -367,7 +325,7 @@ impl Metrics {
         let cluster = ClusterMetrics::new(&registry);
         let version = env!("CARGO_PKG_VERSION");
         cluster.build.with_label_values(&[version]).set(1);
-        cluster.members_max.set(as_i64(NODES_MAX as u64));
+        cluster.members_max.set(as_i64(NODES_MAX));
         Arc::new(Self {
             duration: RequestOutcome::ALL.map(|o| duration.with_label_values(&[o.label()])),
             shed: Shed::ALL.map(|reason| requests.shed.with_label_values(&[reason.label()])),
@@ -532,7 +490,7 @@ impl Metrics {
     /// Sets how many members there are in each state.
     pub fn members(&self, states: &[(&str, usize)]) {
         for (state, count) in states {
-            set(&self.cluster.members, &[state], *count as u64);
+            set(&self.cluster.members, &[state], *count);
         }
     }
 
@@ -542,7 +500,7 @@ impl Metrics {
         for (expiry_s, source, name) in expiries {
             set(&self.tls.certificate_ends, &[name, source], *expiry_s);
         }
-        self.tls.certificates_failing.set(as_i64(failing as u64));
+        self.tls.certificates_failing.set(as_i64(failing));
     }
 
     /// Sets the load of each site's origins, and removes the series of deleted sites.
@@ -550,8 +508,8 @@ impl Metrics {
         self.origins.in_flight.reset();
         self.origins.queue.reset();
         for (site, traffic) in sites {
-            set(&self.origins.in_flight, &[site], traffic.active as u64);
-            set(&self.origins.queue, &[site], traffic.waiting as u64);
+            set(&self.origins.in_flight, &[site], traffic.active);
+            set(&self.origins.queue, &[site], traffic.waiting);
         }
     }
 
@@ -571,16 +529,13 @@ impl Metrics {
     pub fn digests(&self, peers: &[(String, usize)]) {
         self.peers.digests.reset();
         for (peer, objects) in peers {
-            set(&self.peers.digests, &[peer], *objects as u64);
+            set(&self.peers.digests, &[peer], *objects);
         }
     }
 
     /// Returns all metrics in the Prometheus text format.
     pub fn text(&self) -> String {
-        let mut text = String::new();
-        // Encoding into memory fails only for a family without metrics, which is left out anyway.
-        let _ = TextEncoder::new().encode_utf8(&self.registry.gather(), &mut text);
-        text
+        metrics::text(&self.registry.gather())
     }
 }
 
@@ -602,31 +557,6 @@ impl SiteMetrics {
         if bytes > 0 {
             self.bytes[source as usize].inc_by(bytes);
         }
-    }
-}
-
-fn count(counters: &IntCounterVec, labels: &[&str]) {
-    counters.with_label_values(labels).inc();
-}
-
-fn set(gauges: &IntGaugeVec, labels: &[&str], value: u64) {
-    gauges.with_label_values(labels).set(as_i64(value));
-}
-
-/// Converts `value` to the integer type of a gauge.
-pub fn as_i64(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-/// Raises a counter to a total that is maintained elsewhere.
-pub fn raise(counter: &IntCounter, total: u64) {
-    counter.inc_by(total.saturating_sub(counter.get()));
-}
-
-/// Raises the counters of a family with one label to the given totals, by label value.
-pub fn raise_all(counters: &IntCounterVec, totals: &[(&str, u64)]) {
-    for (label, total) in totals {
-        raise(&counters.with_label_values(&[label]), *total);
     }
 }
 

@@ -1,17 +1,11 @@
 //! Counters of responses to visitors, by protocol and by country.
 
-use serve::connection::{country::Country, protocol::ProtocolVersions};
-use std::{
-    array,
-    collections::HashMap,
-    sync::{Arc, Mutex, OnceLock},
-};
+use std::{array, collections::HashMap, sync::{Arc, Mutex, OnceLock}};
 
+use serve::{TlsVersion, connection::{country::Country, protocol::{ProtocolVersions, Protocol}}};
 use http::StatusCode;
 use runtime::sync::locked;
-use serve::{TlsVersion, connection::protocol::Protocol};
-
-use super::{IntCounter, IntCounterVec};
+use prometheus::{IntCounter, IntCounterVec};
 
 /// Status classes.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];

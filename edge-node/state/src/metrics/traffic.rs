@@ -55,7 +55,7 @@ impl Metrics {
 
     /// Sets the number of reports waiting to be sent to control planes.
     pub fn set_summaries_waiting(&self, waiting: usize) {
-        self.cluster.summaries_waiting.set(as_i64(waiting as u64));
+        self.cluster.summaries_waiting.set(as_i64(waiting));
     }
 }
 
