@@ -232,6 +232,11 @@ impl GrowingBody {
         locked(&self.state).tail.clone()
     }
 
+    /// Checks whether all finished pieces have gone to the store.
+    pub fn is_stored(&self) -> bool {
+        locked(&self.state).window.is_none()
+    }
+
     /// Returns the hashes of all pieces, if the body has ended successfully.
     pub fn hashes(&self) -> Option<Vec<PieceHash>> {
         let state = locked(&self.state);
@@ -523,7 +528,7 @@ pub struct Follower {
     body: Arc<GrowingBody>,
     number: u64,
     position: u64,
-    /// Maximum number of bytes of a finished piece returned at once.
+    /// Maximum number of bytes of a finished piece in memory returned at once.
     pub(crate) part_max: usize,
     /// How far this reader has scanned the piece that is still arriving: piece index, chunks passed and bytes passed.
     cursor: (usize, usize, usize),
@@ -586,9 +591,10 @@ impl Follower {
         let index = piece_index(self.position);
         let mut offset = usize::try_from(self.position % PIECE_BYTES as u64).unwrap_or(0);
         if let Some(piece) = state.done.get(index) {
-            let end = offset.saturating_add(self.part_max.min(allowed));
+            let end = offset.saturating_add(allowed);
             match piece {
                 Piece::Memory(bytes) if offset < bytes.len() => {
+                    let end = end.min(offset.saturating_add(self.part_max));
                     let part = offset..end.min(bytes.len());
                     return Next::Chunk(Chunk::Memory(bytes.slice(part)));
                 }

@@ -358,6 +358,24 @@ async fn readers_beyond_the_budget_hold_small_chunks_and_read_the_disk_twice_at_
 }
 
 #[tokio::test]
+async fn a_slow_reader_of_a_miss_reads_the_disk_twice_at_most() {
+    let dir = tempfile::tempdir().unwrap();
+    // The tier is too small for pieces.
+    let cache = open_with(dir.path(), 1 << 20, 1 << 30);
+    let body = pattern(3 * PIECE_BYTES + 5);
+    let length = body.len() as u64;
+    let mut writing = filler(&cache).await.share(plain(), Provenance::Origin);
+    let reading = (writing.entry()).open_on_demand(7..length, &cache, &Arc::default());
+    writing.write(body.clone().into()).await.unwrap();
+    writing.commit().await;
+
+    let chunks = reading.unwrap().into_stream().map(Result::unwrap);
+    assert!(chunks.collect::<Vec<_>>().await.concat() == body[7..]);
+    let read = cache.disk_stats().read_bytes_total;
+    assert!((length..3 * length).contains(&read), "{read}");
+}
+
+#[tokio::test]
 async fn a_chunk_that_is_damaged_after_its_piece_was_verified_is_not_sent() {
     let dir = tempfile::tempdir().unwrap();
     let cache = cache_with(dir.path(), 1 << 20, &pattern(2 * PIECE_BYTES)).await;

@@ -22,7 +22,7 @@ use crate::{
     Source,
     entry::{
         Body, Entry,
-        growing::{BodyError, Follower},
+        growing::{BodyError, Chunk, Follower},
     },
     memory::budget::Reservation,
     store::{PieceRef, crc},
@@ -127,6 +127,11 @@ impl Entry {
         }
         let range = range.start - offset..range.end.saturating_sub(offset);
         let reserve = || (!is_on_demand).then(|| cache.budget().readers.reserve(READER_BYTES))?;
+        let reader = |from_disk| PieceReader {
+            key: self.key,
+            cache: cache.clone(),
+            from_disk,
+        };
         match &self.body {
             Body::Whole(bytes) => {
                 let length = bytes.len() as u64;
@@ -145,14 +150,11 @@ impl Entry {
                     let part = part_of(&piece, numbers.start, &range).ok_or(BodyError::Gone)?;
                     return Ok(BodyReader::Whole(part));
                 }
-                let pieces = cache.shared.store.pieces(self.object, numbers);
+                let pieces = cache.shared.store.pieces(self.object, numbers.clone());
                 let pieces = pieces.ok_or(BodyError::Gone)?;
-                let reader = PieceReader {
-                    key: self.key,
-                    hashes: hashes.clone(),
-                    cache: cache.clone(),
-                    from_disk: from_disk.clone(),
-                };
+                let reader = reader(from_disk.clone());
+                let hashes = hashes.iter().copied().skip(numbers.start as usize);
+                let pieces = pieces.into_iter().zip(hashes).collect();
                 Ok(BodyReader::Stream(match reserve() {
                     None => reader.read_on_demand(pieces, range),
                     Some(memory) => reader.read(pieces, range, memory),
@@ -160,13 +162,12 @@ impl Entry {
             }
             Body::DiskBacked(_) => Err(BodyError::Gone),
             Body::Growing(growing) => {
-                let mut follower = growing.follow(range.start)?;
-                let memory = reserve();
-                if memory.is_none() {
-                    follower.part_max = PART_BYTES;
-                }
-                let read = follow(follower, range, cache.clone(), memory);
-                Ok(BodyReader::Stream(Box::pin(read)))
+                let follower = growing.follow(range.start)?;
+                Ok(BodyReader::Stream(match reserve() {
+                    // These bytes count for the source of the fill, even if they are read back from disk.
+                    None => reader(Arc::default()).follow_on_demand(follower, range),
+                    Some(memory) => Box::pin(follow(follower, range, cache.clone(), memory)),
+                }))
             }
         }
     }
@@ -176,16 +177,18 @@ impl Entry {
 #[derive(Clone)]
 struct PieceReader {
     key: Key,
-    hashes: Arc<[PieceHash]>,
     cache: Cache,
     /// Counts the bytes that do not come from memory.
     from_disk: Arc<AtomicU64>,
 }
 
+/// A piece on disk, with its hash.
+type HashedPiece = (PieceRef, PieceHash);
+
 impl PieceReader {
     /// Reads the `pieces` that overlap `range`: without waiting if they are in memory, otherwise with a read-ahead of
     /// up to [`READ_AHEAD`] pieces.
-    fn read(self, pieces: Vec<PieceRef>, range: Range<u64>, memory: Reservation) -> BodyStream {
+    fn read(self, pieces: Vec<HashedPiece>, range: Range<u64>, memory: Reservation) -> BodyStream {
         let read = move |piece| {
             let _held = &memory;
             self.clone().part(piece, range.clone(), identity)
@@ -195,22 +198,44 @@ impl PieceReader {
 
     /// Reads the pieces on demand, in chunks of [`PART_BYTES`]. The chunks are copies, so that they do not keep whole
     /// pieces in memory.
-    fn read_on_demand(self, pieces: Vec<PieceRef>, range: Range<u64>) -> BodyStream {
+    fn read_on_demand(self, pieces: Vec<HashedPiece>, range: Range<u64>) -> BodyStream {
         let open = move |piece| self.clone().chunks(piece, range.clone());
         Box::pin(stream::iter(pieces).then(open).try_flatten())
+    }
+
+    /// Reads `range` of a growing body in the same way.
+    fn follow_on_demand(self, mut follower: Follower, range: Range<u64>) -> BodyStream {
+        follower.part_max = PART_BYTES;
+        let next = async |(reader, mut follower): (Self, Follower)| {
+            let chunks = match follower.next().await.transpose()? {
+                None => return Ok::<_, BodyError>(None),
+                Some(Chunk::Memory(bytes)) => {
+                    stream::iter([Ok(Bytes::copy_from_slice(&bytes))]).left_stream()
+                }
+                Some(Chunk::Stored(piece, hash, part)) => {
+                    let start = u64::from(piece.name().1) * PIECE_BYTES as u64;
+                    let part = start + part.start as u64..start + part.end as u64;
+                    let chunks = reader.clone().chunks((piece, hash), part).await?;
+                    chunks.right_stream()
+                }
+            };
+            Ok(Some((chunks, (reader, follower))))
+        };
+        let chunks = stream::try_unfold((self, follower), next).try_flatten();
+        trim(Box::pin(chunks), 0..range.end - range.start)
     }
 
     /// Verifies a piece, and returns the chunks of its part in `range`. Each is read again when it is needed, and
     /// checked against the checksum that it had then.
     async fn chunks(
         self,
-        piece: PieceRef,
+        (piece, hash): HashedPiece,
         range: Range<u64>,
     ) -> Result<impl Stream<Item = Result<Bytes, BodyError>>, BodyError> {
         let checksums_of = |verified: Bytes| Vec::from_iter(verified.chunks(PART_BYTES).map(crc));
         let checksums = self
             .clone()
-            .part(piece.clone(), range.clone(), checksums_of)
+            .part((piece.clone(), hash), range.clone(), checksums_of)
             .await?;
         let parts = parts_of(piece.name().1, &range).zip(checksums);
         Ok(stream::iter(parts).then(move |(part, checksum)| {
@@ -229,15 +254,14 @@ impl PieceReader {
     /// Reads the part of a piece that is in `range`, and returns what `keep` makes of it.
     async fn part<T: Send + 'static>(
         self,
-        piece: PieceRef,
+        (piece, hash): HashedPiece,
         range: Range<u64>,
         keep: fn(Bytes) -> T,
     ) -> Result<T, BodyError> {
         let (_, index) = piece.name();
-        let hash = self.hashes.get(index as usize).ok_or(BodyError::Gone)?;
         let keep_part =
             move |bytes| part_of(&bytes, index, &range).map(|part| (part.len() as u64, keep(part)));
-        match self.cache.read_piece(&piece, hash, keep_part).await {
+        match self.cache.read_piece(&piece, &hash, keep_part).await {
             Ok((part, source)) => {
                 let (length, kept) = part.ok_or(BodyError::Gone)?;
                 if source == Source::Disk {
@@ -275,19 +299,14 @@ fn parts_of(index: u32, range: &Range<u64>) -> impl Iterator<Item = Range<u32>> 
     starts.map(move |at| at..end.min(at + PART_BYTES as u32))
 }
 
-/// Reads `range` of a growing body. Without reserved `memory`, chunks are copied so that they do not keep whole pieces in memory.
+/// Reads `range` of a growing body, with reserved `memory` for whole pieces.
 fn follow(
     follower: Follower,
     range: Range<u64>,
     cache: Cache,
-    memory: Option<Reservation>,
+    memory: Reservation,
 ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send {
     let left = range.end - range.start;
-    let keep: fn(Bytes) -> Bytes = if memory.is_some() {
-        identity
-    } else {
-        |bytes| Bytes::copy_from_slice(&bytes)
-    };
     stream::unfold(
         (Some((follower, memory)), cache, left),
         move |(reading, cache, left)| async move {
@@ -296,7 +315,7 @@ fn follow(
                 return None;
             }
             let next = match follower.next().await? {
-                Ok(chunk) => cache.bytes_of(chunk, keep).await,
+                Ok(chunk) => cache.bytes_of(chunk).await,
                 Err(error) => Err(error),
             };
             match next {

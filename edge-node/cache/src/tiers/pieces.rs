@@ -136,16 +136,12 @@ impl Cache {
         BodyError::other(error)
     }
 
-    /// Returns what `keep` makes of the bytes of a chunk of a growing body.
-    pub(crate) async fn bytes_of(
-        &self,
-        chunk: Chunk,
-        keep: fn(Bytes) -> Bytes,
-    ) -> Result<Bytes, BodyError> {
+    /// Returns the bytes of a chunk of a growing body.
+    pub(crate) async fn bytes_of(&self, chunk: Chunk) -> Result<Bytes, BodyError> {
         match chunk {
-            Chunk::Memory(bytes) => Ok(keep(bytes)),
+            Chunk::Memory(bytes) => Ok(bytes),
             Chunk::Stored(piece, hash, part) => {
-                let read = self.read_piece(&piece, &hash, move |bytes| keep(bytes.slice(part)));
+                let read = self.read_piece(&piece, &hash, move |bytes| bytes.slice(part));
                 Ok(read.await.map_err(BodyError::other)?.0)
             }
         }
@@ -157,7 +153,7 @@ impl Cache {
     ///
     /// The piece is no longer available, or cannot be read back.
     pub async fn piece_of(&self, body: &GrowingBody, index: u32) -> Result<Bytes, BodyError> {
-        self.bytes_of(body.piece(index)?, identity).await
+        self.bytes_of(body.piece(index)?).await
     }
 
     /// Discards up to `count` pieces of an object that will not be committed.

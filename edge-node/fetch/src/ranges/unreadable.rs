@@ -10,7 +10,10 @@ use cache::{
     entry::{Body, Entry, growing::BodyError},
     tiers::body_reader::{self, BodyReader, BodyStream},
 };
-use cluster::object::key::Key;
+use cluster::object::{
+    key::Key,
+    manifest::{Manifest, PIECE_BYTES},
+};
 use futures_util::{TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serve::visitor::Visitor;
@@ -60,6 +63,9 @@ impl RequestedObject<'_> {
     ) -> BodyReader {
         let source = match (body, &entry.body) {
             (BodyReader::Stream(source), Body::Pieces { .. }) => source,
+            (BodyReader::Stream(source), Body::Growing(_)) if range.end > PIECE_BYTES as u64 => {
+                source
+            }
             (body, _) => return body,
         };
         let Visitor { scheme, host, .. } = self.visitor;
@@ -82,8 +88,8 @@ impl StoredRange {
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, BodyError> {
         let next = match self.source.try_next().await {
             Err(error) if !self.is_from_upstream => {
+                self.source = self.fetch_rest().ok_or_else(|| error.clone())?;
                 info!(key = %self.key, %error, "cannot read stored piece; fetching the rest of the response");
-                self.source = self.fetch_rest().ok_or(error)?;
                 self.is_from_upstream = true;
                 self.source.try_next().await
             }
@@ -95,8 +101,21 @@ impl StoredRange {
         }))
     }
 
-    /// Starts to fetch the rest of the range. Returns `None` if the site is gone.
+    /// Returns the manifest of the body. One that was still arriving when the response began must be stored by now.
+    fn manifest(&self) -> Option<Manifest> {
+        let head = &self.entry.head;
+        match &self.entry.body {
+            Body::Growing(body) if body.is_stored() && head.part.is_none() => {
+                let hashes = body.hashes()?;
+                Some(head.manifest(body.length(), hashes))
+            }
+            _ => self.entry.manifest(),
+        }
+    }
+
+    /// Starts to fetch the rest of the range. Returns `None` if the body is incomplete, or the site is gone.
     fn fetch_rest(&self) -> Option<BodyStream> {
+        let manifest = self.manifest()?;
         let fetcher = self.fetcher.clone();
         let services = &fetcher.services;
         let head = &self.entry.head;
@@ -105,8 +124,7 @@ impl StoredRange {
             .anonymous_request(&self.site, &self.url, None, headers)
             .ok()?;
         request.object.key = self.key;
-        let manifest = self.entry.manifest()?;
-        let wanted = pieces::touched(&self.rest);
+        let wanted = pieces::touched(&(self.rest.start..self.rest.end.min(manifest.length)));
         let offset = pieces::bytes_of(&wanted, manifest.length).start;
         let holders = services.upstream.peers.holders(self.key);
         let holders = trusted(&holders, services.cache.distrusted(), services.now()).into_owned();

@@ -112,6 +112,25 @@ async fn a_response_continues_from_the_origin_if_no_peer_has_a_damaged_piece() {
     assert_eq!(received[1].header("range"), Some("bytes=3145728-"));
 }
 
+/// An edge truncates evicted segments when slow downloads hold too many of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_miss_continues_from_the_origin_after_its_segments_are_truncated() {
+    const LENGTH: u64 = 48 * MIB;
+    let plan = |plan| without_shields(plan).edge_setting("cache", "memory", "16MiB");
+    let fixture = Fixture::new(LENGTH, public, plan).await;
+    let edge = fixture.edge(0);
+    let client = Client::new();
+    let url = edge.url(PATH);
+    let (head, body) = client.begin_get(&url, &[("host", HOST)]).await.unwrap();
+    crate::stored(edge, PATH).await;
+    for segment in fs::read_dir(edge.data_dir.join("segments")).unwrap() {
+        fs::write(segment.unwrap().path(), "").unwrap();
+    }
+    let paused = digest(head, body).await.unwrap();
+    assert_eq!(paused.hash, Pattern::new(0, LENGTH).hash());
+    assert_eq!(fixture.origin.received(PATH).len(), 2);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shield_fetches_a_piece_again_that_its_disk_has_evicted() {
     let plan = |plan| small_disks(plan).edge_setting("cache", "memory", "16MiB");

@@ -1,6 +1,7 @@
 //! Evicted segments that are still being read. A body that has started can be read to its end, so the OS frees a
 //! segment's space only when its last reader is gone. A client may take days for a large object, and thousands may do
-//! so, hence the limits: beyond them, the earliest evicted segments are truncated, and bodies that need them end early.
+//! so, hence the limits: beyond them, the earliest evicted segments are truncated, and responses that need them
+//! continue from upstream.
 
 use std::{
     collections::VecDeque,
