@@ -251,7 +251,10 @@ fn change_in_file(
     let previous = existing
         .map(|record| record.last_change())
         .or_else(|| stored.head.superseded.deleted.get(name).cloned());
-    let replaced = existing.and_then(|record| record.site.as_deref()).map(of);
+    // A definition that cannot be decrypted may be the same one. In the history, it would make an old file look new.
+    let is_readable = |site: &&Site| sealed(Site::clone(site), secret).is_ok();
+    let replaced = existing.and_then(|record| record.site.as_deref());
+    let replaced = replaced.filter(is_readable).map(of);
     LastChange {
         is_undated: site.is_some(),
         ..LastChange::after(previous.as_ref(), replaced, now_ms)

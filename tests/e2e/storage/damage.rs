@@ -57,6 +57,8 @@ async fn no_damaged_file_costs_a_site_a_certificate_or_a_purge() {
 async fn an_operator_who_follows_doctor_loses_nothing() {
     let first = number_from_env("DAMAGE_SEED").unwrap_or(0);
     let seeds = first..first + number_from_env("DAMAGE_HISTORIES").unwrap_or(4);
+    // This history restores a backup under another secret, and starts with an old file.
+    let seeds = seeds.chain([124]);
     let mut runs = stream::iter(seeds)
         .map(|seed| async move { (seed, Box::pin(history::run(seed)).await) })
         .buffer_unordered(CONCURRENT_CLUSTERS);
