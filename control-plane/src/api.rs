@@ -28,6 +28,7 @@ mod rankings;
 pub(crate) mod recovery;
 pub(crate) mod requests;
 mod rollback;
+mod route;
 mod session;
 pub(crate) mod sites;
 pub(crate) mod steering;
@@ -51,16 +52,16 @@ use std::{
 };
 
 use axum::{
-    Router,
+    Extension, Router,
     body::Body,
     extract::{Request, State},
     http::{
         HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri,
         header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS},
     },
-    middleware::{self, Next},
+    middleware::{Next, from_fn, from_fn_with_state},
     response::{IntoResponse, Response},
-    routing::{get, post},
+    routing::{MethodRouter, any},
 };
 use bytes::Bytes;
 use cluster::{
@@ -72,32 +73,25 @@ use cluster::{
     },
     purge_dialects::is_purge,
     site::Site,
-    wire::{
-        ADMISSIONS, CERTIFICATES, CONTROL_PLANES, EDGES, EXPLAIN, INVITATIONS, JOIN, MAC_HEADER,
-        MISBEHAVIOUR_REPORTS, NODES, PEERS, PREVIEW, PURGES, REQUESTS, SEALED_CERTIFICATES, SITES,
-        SUMMARIES, TOP, TRUST, USAGE, WARM,
-    },
+    wire::{CONTROL_PLANES, ENVELOPES, MAC_HEADER},
 };
 use runtime::{clock::Clock, task::spawn_blocking, timer::TimeLimit};
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, watch},
+    time::timeout,
+};
+use tower::ServiceExt as _;
 
 pub(crate) use self::{certificates::ROOT as CERTIFICATE_AUTHORITY, error::ApiError};
 use self::{
-    changes::CHANGES,
     clocks::Clocks,
     explain::CONCURRENT_EXPLAINS_MAX,
-    live::{LIVE, Live},
-    origins::ORIGINS,
-    problems::{DOCTOR, PROBLEMS},
+    live::Live,
+    route::{Policy, RESPONSE_TIMEOUT, Route},
     web::WebFiles,
 };
 use crate::{
-    access::{
-        attempts::Attempts,
-        keyring::Keyring,
-        rights::{OPENAPI, SESSION, TARGETS, TOKENS},
-        sessions::Sessions,
-    },
+    access::{attempts::Attempts, keyring::Keyring, sessions::Sessions},
     certificates::{Certificates, identities::TlsIdentities, issuer::certificate_context, needs},
     config::Config,
     doctor::Doctor,
@@ -117,23 +111,13 @@ use crate::{
     warm::Warming,
 };
 
-/// Timeout for producing a response. Nearly all are served from snapshots; a purge waits for edges for up to
-/// [`crate::purge_log::receipts::WAIT_MAX`].
-const RESPONSE_TIMEOUT: TimeLimit = TimeLimit::from_secs(15);
-/// Timeout for a change of sites, which may validate and write all of them.
-const SITE_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-
 /// Returns the time within which a control plane responds to a request. `path` may have a proxy's prefix.
 pub(crate) fn response_timeout(method: &Method, path: &str) -> Duration {
-    if !method.is_safe()
-        && (path.contains(SITES)
-            || path.ends_with(recovery::RECOVERY)
-            || path.ends_with("/recover"))
-    {
-        SITE_CHANGE_TIMEOUT
-    } else {
-        RESPONSE_TIMEOUT.get()
-    }
+    let matching = routes()
+        .into_iter()
+        .filter(|route| route.method == method && route.ends(path));
+    let longest = matching.map(|route| route.policy.timeout.get()).max();
+    longest.unwrap_or_else(|| RESPONSE_TIMEOUT.get())
 }
 
 /// Handles to everything that the API shows or changes.
@@ -319,83 +303,108 @@ impl App {
     }
 }
 
-/// Builds the router of the API listener.
-pub(crate) fn router(app: Arc<App>) -> Router {
-    let all: Router = resources()
-        .layer(middleware::from_fn_with_state(
-            app.clone(),
-            nodes::wait_for_members,
-        ))
-        .layer(middleware::from_fn_with_state(
-            app.clone(),
-            purges::handle_vendor_purge,
-        ))
-        .layer(middleware::from_fn_with_state(
-            app.clone(),
-            authentication::authorize,
-        ))
-        .layer(middleware::from_fn(unread::drain))
-        .layer(middleware::from_fn_with_state(app.clone(), count_responses))
-        .layer(middleware::from_fn(quiet::quiet_errors))
-        .with_state(app.clone());
-    envelopes::routes()
-        .layer(middleware::from_fn(unread::drain))
-        .fallback_service(all.clone())
-        .with_state((app, all))
+/// Returns all routes.
+fn routes() -> Vec<Route> {
+    let by_resource = [
+        certificates::routes(),
+        changes::routes(),
+        dns::routes(),
+        drain::routes(),
+        envelopes::routes(),
+        explain::routes(),
+        health::routes(),
+        invitations::routes(),
+        live::routes(),
+        misbehaviour_reports::routes(),
+        nodes::routes(),
+        openapi::routes(),
+        origins::routes(),
+        problems::routes(),
+        purges::routes(),
+        purges::dialects::routes(),
+        rankings::routes(),
+        recovery::routes(),
+        requests::routes(),
+        session::routes(),
+        sites::changing_routes(),
+        sites::preview::routes(),
+        sites::reading_routes(),
+        sites::switches::routes(),
+        targets::routes(),
+        tokens::routes(),
+        trust::routes(),
+        tunnels::routes(),
+        usage::routes(),
+        warm::routes(),
+        web::routes(),
+    ];
+    by_resource.into_iter().flatten().collect()
 }
 
-/// Returns all routes, without access control. `openapi/` describes them, except for the control room's files.
-fn resources() -> Router<Arc<App>> {
-    let description = Bytes::from(openapi::document().to_string());
-    let json = [(CONTENT_TYPE, "application/json")];
-    let web = Arc::new(WebFiles::new());
-    let file = |method: Method, uri: Uri, headers: HeaderMap| async move {
-        let is_read = matches!(method, Method::GET | Method::HEAD);
-        let file = is_read.then(|| web.response(uri.path(), &headers));
-        let unknown = || ApiError::not_found("no such resource");
-        file.flatten().ok_or_else(unknown)
+/// Builds the router of the API listener.
+pub(crate) fn router(app: Arc<App>) -> Router {
+    let routes = routes();
+    let description = openapi::Document(openapi::document(&routes).to_string().into());
+    let mut all = Router::new();
+    let mut outer = Router::new();
+    for route in routes {
+        if route.path == ENVELOPES {
+            let limit = move |request, next| respond_within(route.policy.timeout, request, next);
+            let layers = (from_fn(limit), from_fn(unread::drain));
+            outer = outer.route(&route.path, route.handler.layer(layers));
+        } else {
+            all = all.route(
+                &route.path,
+                guarded(&app, Some(route.policy), route.handler),
+            );
+        }
+    }
+    let not_allowed = async || {
+        let reason = "method not allowed for this resource; most resources support only GET";
+        ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason)
     };
-    Router::new()
-        .route(PEERS, get(rankings::peers))
-        .route(EDGES, get(rankings::edges))
-        .route(dns::DNS, get(dns::status))
-        .route(dns::DNS_EXPLAIN, get(dns::explain))
-        .route(NODES, get(nodes::list))
-        .route(TARGETS, get(targets::list))
-        .route(&format!("{TARGETS}/{{name}}"), get(targets::metrics))
-        .route(JOIN, post(nodes::join))
-        .route(MISBEHAVIOUR_REPORTS, post(misbehaviour_reports::receive))
-        .merge(drain::routes())
-        .route(LIVE, get(live::stream))
-        .route(CHANGES, get(changes::page))
-        .route(EXPLAIN, get(explain::explain))
-        .route(REQUESTS, get(requests::list))
-        .route(ORIGINS, get(origins::list))
-        .route(PROBLEMS, get(problems::list))
-        .route(DOCTOR, get(problems::doctor))
-        .merge(sites::routes())
-        .merge(certificates::routes())
-        .merge(purges::routes())
-        .merge(warm::routes())
-        .merge(usage::routes())
-        .merge(tokens::routes())
-        .merge(trust::routes())
-        .merge(tunnels::routes())
-        .merge(recovery::routes())
-        .merge(invitations::routes())
-        .merge(session::routes())
-        .route(OPENAPI, get(|| async move { (json, description) }))
-        .route("/", get(file.clone()))
-        .route("/metrics", get(health::metrics))
-        .route("/livez", get(|| async { "alive\n" }))
-        .route("/readyz", get(health::ready))
-        .fallback(file)
-        .method_not_allowed_fallback(|| async {
-            ApiError::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "method not allowed for this resource; most resources support only GET",
-            )
-        })
+    let not_allowed = without_route(&app, any(not_allowed));
+    let all: Router = all
+        .fallback_service(without_route(&app, any(web::file)))
+        .method_not_allowed_fallback(|request: Request| not_allowed.oneshot(request))
+        .layer((Extension(description), Extension(Arc::new(WebFiles::new()))))
+        .with_state(app.clone());
+    outer
+        .layer(Extension(all.clone()))
+        .fallback_service(all)
+        .with_state(app)
+}
+
+/// Returns the handler for requests without a route. Purges work at any path; other requests go to `otherwise`.
+fn without_route(app: &Arc<App>, otherwise: MethodRouter<Arc<App>>) -> MethodRouter {
+    let purge = async |app: State<Arc<App>>, request: Request, next: Next| {
+        if is_purge(request.method().as_str(), request.uri().path()) {
+            purges::dialects::handle(app, request).await.into_response()
+        } else {
+            next.run(request).await
+        }
+    };
+    guarded(
+        app,
+        None,
+        otherwise.layer(from_fn_with_state(app.clone(), purge)),
+    )
+    .with_state(app.clone())
+}
+
+/// Puts the access control and the other layers of every request around a handler, the outermost first.
+fn guarded(
+    app: &Arc<App>,
+    policy: Option<Policy>,
+    handler: MethodRouter<Arc<App>>,
+) -> MethodRouter<Arc<App>> {
+    handler.layer((
+        from_fn(quiet::quiet_errors),
+        from_fn_with_state((app.clone(), policy), apply_policy),
+        from_fn(unread::drain),
+        from_fn_with_state(app.clone(), authentication::authorize),
+        from_fn_with_state(app.clone(), nodes::wait_for_members),
+    ))
 }
 
 /// Returns the `Location` header for a new resource in the collection at the path `all`.
@@ -412,45 +421,19 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))
 }
 
-/// Counts responses, and adds default headers: `no-store` unless the handler allows caching, because responses are soon
-/// outdated, and `nosniff`, so that browsers do not guess the content type.
-async fn count_responses(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    let resource = match request.uri().path() {
-        PEERS => "peers",
-        EDGES => "edges",
-        dns::DNS | dns::DNS_EXPLAIN => "dns",
-        JOIN => "nodes",
-        path if path.starts_with(TARGETS) => "nodes",
-        path if path.starts_with(NODES) => "nodes",
-        path if path.starts_with(SITES) => "sites",
-        path if path.starts_with(CERTIFICATES) => "certificates",
-        SEALED_CERTIFICATES | certificates::ROOT => "certificates",
-        path if path.starts_with(PURGES) => "purges",
-        path if is_purge(request.method().as_str(), path) => "purges",
-        path if path.starts_with(WARM) => "warm",
-        SUMMARIES => "summaries",
-        MISBEHAVIOUR_REPORTS => "accusations",
-        LIVE => "live",
-        CHANGES => "changes",
-        EXPLAIN => "explain",
-        REQUESTS => "requests",
-        PREVIEW => "sites",
-        ORIGINS => "origins",
-        PROBLEMS | DOCTOR => "problems",
-        USAGE | TOP => "usage",
-        path if path.starts_with(TOKENS) => "tokens",
-        TRUST | trust::ROTATE => "trust",
-        path if path.starts_with(tunnels::TUNNELS) => "tunnels",
-        path if path.starts_with(INVITATIONS) => "invitations",
-        ADMISSIONS => "invitations",
-        SESSION => "session",
-        OPENAPI => "openapi",
-        "/metrics" => "metrics",
-        "/livez" | "/readyz" => "health",
-        path if path.starts_with("/v1/") => "other",
-        _ => "room",
-    };
-    let mut response = next.run(request).await;
+/// Applies the policy of a request's route: sets the permission that it needs, limits its time, and counts the response.
+///
+/// Also adds default headers: `no-store` unless the handler allows caching, because responses are soon outdated, and
+/// `nosniff`, so that browsers do not guess the content type.
+async fn apply_policy(
+    State((app, policy)): State<(Arc<App>, Option<Policy>)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let policy =
+        policy.unwrap_or_else(|| Policy::without_route(request.method(), request.uri().path()));
+    request.extensions_mut().insert(policy.permission);
+    let mut response = respond_within(policy.timeout, request, next).await;
     let no_store = HeaderValue::from_static("no-store");
     response
         .headers_mut()
@@ -461,13 +444,56 @@ async fn count_responses(State(app): State<Arc<App>>, request: Request, next: Ne
         .headers_mut()
         .insert(X_CONTENT_TYPE_OPTIONS, nosniff);
     app.metrics
-        .count_response(resource, response.status().as_u16());
+        .count_response(policy.label, response.status().as_u16());
     response
+}
+
+/// Responds with 503 if the handler takes too long.
+async fn respond_within(limit: TimeLimit, request: Request, next: Next) -> Response {
+    let response = timeout(limit.get(), next.run(request)).await;
+    response.unwrap_or_else(|_| {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "timed out").into_response()
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::rights::Permission;
+
+    #[test]
+    fn clients_wait_longer_only_for_changes_of_sites() {
+        for (method, path, is_long) in [
+            (Method::PUT, "/v1/sites/www", true),
+            (Method::POST, "/proxy/v1/nodes/fra/recover", true),
+            (Method::GET, "/v1/sites/www", false),
+            (Method::POST, "/v1/nodes/fra/drain", false),
+            (Method::POST, "/sites", false),
+        ] {
+            let is_longer = response_timeout(&method, path) > RESPONSE_TIMEOUT.get();
+            assert_eq!(is_longer, is_long, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn only_these_routes_are_public_or_let_other_roles_than_admin_change_something() {
+        let ids_of = |is_wanted: fn(&Method, Permission) -> bool| {
+            let routes = routes().into_iter();
+            let wanted = routes.filter(|route| is_wanted(&route.method, route.policy.permission));
+            let mut ids = Vec::from_iter(wanted.map(|route| route.operation.id));
+            ids.sort_unstable();
+            ids.join(" ")
+        };
+        assert_eq!(
+            ids_of(|_, needed| needed == Permission::Public),
+            "admit alive controlRoom metrics openapi ready signIn signOut"
+        );
+        assert_eq!(
+            ids_of(|method, needed| method != Method::GET && needed != Permission::Admin),
+            "accuse admit deleteCertificate fastlyPurgeAll fastlyPurgeKey fastlyPurgeKeys join letter purge \
+             putCertificate renewCertificate signIn signOut summaries"
+        );
+    }
 
     /// Builds request headers from name-value pairs.
     pub(super) fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {

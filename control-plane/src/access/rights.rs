@@ -3,19 +3,8 @@
 //! While no token exists, only requests from this machine may change anything. Once one exists, every change needs a
 //! token, even from this machine. Cluster nodes authenticate with the cluster secret. They may read what they need to
 //! serve traffic, and forward purges that they received.
-//!
-//! **Invariant:** a change that [`required_permission`] does not list needs an administrator, so a new resource is
-//! closed to other roles until [`required_permission`] lists it.
 
-use cluster::{
-    link::auth::AuthError,
-    membership::node::NodeId,
-    purge_dialects::is_purge,
-    wire::{
-        ADMISSIONS, CERTIFICATES, ENVELOPES, INVITATIONS, JOIN, MISBEHAVIOUR_REPORTS, PURGES,
-        REQUESTS, SEALED_CERTIFICATES, SUMMARIES, TOP, USAGE,
-    },
-};
+use cluster::{link::auth::AuthError, membership::node::NodeId};
 
 use super::tokens::{InvalidToken, Proof, Role, Token, Tokens};
 
@@ -27,8 +16,6 @@ pub(crate) const BACKUP: &str = "/v1/backup";
 pub(crate) const SESSION: &str = "/v1/session";
 /// The API path of the scrape targets.
 pub(crate) const TARGETS: &str = "/v1/targets";
-/// The path of the OpenAPI description.
-pub(crate) const OPENAPI: &str = "/v1/openapi.json";
 
 /// The permission that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,45 +43,6 @@ pub(crate) enum Permission {
     /// Cluster membership: only nodes may fetch private keys, join, report traffic, and accuse other nodes.
     Node,
     Admin,
-}
-
-/// Returns the permission that a request with this method and path needs.
-pub(crate) fn required_permission(method: &str, path: &str) -> Permission {
-    let below = |resource: &str| {
-        let rest = path.strip_prefix(resource);
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
-    let inside = |resource: &str| {
-        let rest = path.strip_prefix(resource);
-        rest.is_some_and(|rest| rest.len() > 1)
-    };
-    match method {
-        "GET" | "HEAD" => match path {
-            OPENAPI => Permission::Public,
-            // Health, metrics, and the control room's static files, which are the same for everybody.
-            _ if !path.starts_with("/v1/") => Permission::Public,
-            SESSION => Permission::Authenticated,
-            _ if below(TOKENS) || below(INVITATIONS) => Permission::Admin,
-            BACKUP => Permission::Admin,
-            SEALED_CERTIFICATES => Permission::Node,
-            USAGE | TOP => Permission::Usage,
-            REQUESTS => Permission::Requests,
-            _ if path.starts_with("/v1/targets/") => Permission::Usage,
-            _ if inside(CERTIFICATES) => Permission::CertificateStatus,
-            _ if inside(PURGES) => Permission::Receipt,
-            _ => Permission::Read,
-        },
-        "POST" | "DELETE" if path == SESSION => Permission::Public,
-        "POST" if path == ADMISSIONS => Permission::Public,
-        "PUT" | "DELETE" if inside(CERTIFICATES) => Permission::Certificate,
-        "POST" if inside(CERTIFICATES) && path.ends_with("/renew") => Permission::Certificate,
-        "POST" if path == PURGES => Permission::Purge,
-        "POST" if [JOIN, SUMMARIES, MISBEHAVIOUR_REPORTS, ENVELOPES].contains(&path) => {
-            Permission::Node
-        }
-        _ if is_purge(method, path) => Permission::Purge,
-        _ => Permission::Admin,
-    }
 }
 
 /// The credentials of a request.
@@ -608,87 +556,5 @@ mod tests {
             refused(&Tokens::default(), node(AuthError::Busy)),
             AccessError::Busy
         );
-    }
-
-    #[test]
-    fn routes_have_permissions_and_unlisted_changes_need_an_admin() {
-        for (method, path, needed) in [
-            ("GET", "/metrics", Permission::Public),
-            ("GET", "/livez", Permission::Public),
-            ("HEAD", "/readyz", Permission::Public),
-            ("GET", "/v1/openapi.json", Permission::Public),
-            ("GET", "/", Permission::Public),
-            ("GET", "/views/sites.js", Permission::Public),
-            ("GET", "/v1/session", Permission::Authenticated),
-            ("POST", "/v1/session", Permission::Public),
-            ("DELETE", "/v1/session", Permission::Public),
-            ("PUT", "/v1/session", Permission::Admin),
-            ("POST", "/", Permission::Admin),
-            ("GET", "/v1/nodes", Permission::Read),
-            ("GET", "/v1/sites", Permission::Read),
-            ("GET", "/v1/sites/www/history", Permission::Read),
-            ("GET", "/v1/purges", Permission::Read),
-            ("GET", "/v1/purges/42", Permission::Receipt),
-            ("GET", "/v1/tokens", Permission::Admin),
-            ("GET", "/v1/tokens/ab", Permission::Admin),
-            ("GET", "/v1/tokensandmore", Permission::Read),
-            ("GET", "/v1/invitations", Permission::Admin),
-            ("POST", "/v1/invitations", Permission::Admin),
-            ("DELETE", "/v1/invitations/ab", Permission::Admin),
-            ("POST", "/v1/admissions", Permission::Public),
-            ("GET", "/v1/admissions", Permission::Read),
-            ("GET", "/v1/certificates", Permission::Read),
-            ("GET", "/v1/certificates/www", Permission::CertificateStatus),
-            ("PUT", "/v1/certificates/www", Permission::Certificate),
-            ("DELETE", "/v1/certificates/www", Permission::Certificate),
-            ("POST", "/v1/certificates/www", Permission::Admin),
-            (
-                "POST",
-                "/v1/certificates/www/renew",
-                Permission::Certificate,
-            ),
-            ("POST", "/v1/nodes/edge-1/drain", Permission::Admin),
-            ("POST", "/v1/nodes/edge-1/revoke", Permission::Admin),
-            ("GET", "/v1/trust", Permission::Read),
-            ("GET", "/v1/secret/rotate", Permission::Read),
-            ("POST", "/v1/secret/rotate", Permission::Admin),
-            ("PUT", "/v1/certificates", Permission::Admin),
-            ("GET", "/v1/sealed-certificates", Permission::Node),
-            ("HEAD", "/v1/sealed-certificates", Permission::Node),
-            ("POST", "/v1/join", Permission::Node),
-            ("POST", "/v1/accusations", Permission::Node),
-            ("POST", "/v1/summaries", Permission::Node),
-            ("POST", "/v1/letters", Permission::Node),
-            ("GET", "/v1/usage", Permission::Usage),
-            ("HEAD", "/v1/top", Permission::Usage),
-            ("POST", "/v1/purges", Permission::Purge),
-            ("POST", "/service/www/purge/a", Permission::Purge),
-            ("POST", "/purge/www.test/a", Permission::Purge),
-            ("PUT", "/service/www/purge/a", Permission::Admin),
-            ("PURGETAGS", "/", Permission::Purge),
-            ("PURGE", "/a/b", Permission::Purge),
-            ("PURGE", "/v1/tokens", Permission::Purge),
-            ("BAN", "/", Permission::Purge),
-            ("PURGEKEYS", "/", Permission::Purge),
-            ("PURGETAGS", "/", Permission::Purge),
-            ("POST", "/purge", Permission::Admin),
-            // A lower-case method is rejected too, but only after the permission check.
-            ("purge", "/", Permission::Purge),
-            ("POST", "/v1/purges/", Permission::Admin),
-            ("POST", "/v1/warm", Permission::Admin),
-            ("DELETE", "/v1/warm/1", Permission::Admin),
-            ("PUT", "/v1/sites/www", Permission::Admin),
-            ("GET", "/v1/sites/www/switches", Permission::Read),
-            ("PUT", "/v1/sites/www/maintenance", Permission::Admin),
-            ("DELETE", "/v1/sites/www/develop", Permission::Admin),
-            ("DELETE", "/v1/purges", Permission::Admin),
-            ("POST", "/v1/tokens", Permission::Admin),
-            ("POST", "/v1/tokens/ab/rotate", Permission::Admin),
-            ("POST", "/metrics", Permission::Admin),
-            ("OPTIONS", "/", Permission::Admin),
-            ("TRACE", "/v1/nodes", Permission::Admin),
-        ] {
-            assert_eq!(required_permission(method, path), needed, "{method} {path}");
-        }
     }
 }

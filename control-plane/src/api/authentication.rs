@@ -7,6 +7,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use axum::{
+    Extension,
     body::{Body, to_bytes},
     extract::{ConnectInfo, FromRequestParts, Request, State},
     http::{
@@ -49,10 +50,11 @@ const SIGNED_BYTES_MAX: usize = SUMMARIES_BYTES_MAX;
 pub(super) async fn authorize(
     State(app): State<Arc<App>>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
+    Extension(needed): Extension<Permission>,
     request: Request,
     next: Next,
 ) -> Response {
-    let (mut request, caller) = match identify(&app, from, request).await {
+    let (mut request, caller) = match identify(&app, from, needed, request).await {
         Ok(admitted) => admitted,
         Err(refusal) => return *refusal,
     };
@@ -74,11 +76,11 @@ pub(super) async fn authorize(
 async fn identify(
     app: &App,
     from: SocketAddr,
+    needed: Permission,
     request: Request,
 ) -> Result<(Request, Caller), Box<Response>> {
     refuse_plain_node(app, from, &request)?;
     let path = request.uri().path();
-    let needed = rights::required_permission(request.method().as_str(), path);
     let headers = request.headers();
     let token = token(headers);
     let now = app.keyring.now_ms();

@@ -7,14 +7,13 @@
 use std::sync::Arc;
 
 use axum::{
-    Json, Router,
-    extract::{DefaultBodyLimit, Query, State, rejection::QueryRejection},
+    Json,
+    extract::{Query, State, rejection::QueryRejection},
     http::{
-        HeaderMap, StatusCode, Uri,
+        HeaderMap, Method, StatusCode, Uri,
         header::{CONTENT_TYPE, ETAG},
     },
     response::{IntoResponse, Response},
-    routing::{get, post},
 };
 use cluster::{
     certificate::{Certificate, PEM_BYTES_MAX, split_restriction},
@@ -30,6 +29,10 @@ use super::{
     error::truncated,
     extract::{FullBody, PathName, from_json},
     rollback::check_copy,
+    route::{
+        IF_ABSENT, IF_VERSION, JSON, MAC, NODE_ID, Route, VERSION, Values, any_object, labelled,
+        text,
+    },
     sites::{author, precondition, precondition_to_remove, version_etag},
 };
 use crate::{
@@ -51,18 +54,59 @@ pub(crate) const ROOT: &str = "/v1/certificate-authority";
 /// Maximum request size, in bytes: a chain and a key, with the PEM line breaks escaped for JSON.
 const REQUEST_BYTES_MAX: usize = PEM_BYTES_MAX * 2 + (64 << 10);
 
-/// Returns the routes of [`CERTIFICATES`], [`SEALED_CERTIFICATES`] and [`ROOT`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(CERTIFICATES, get(list))
-        .route(
-            &format!("{CERTIFICATES}/{{id}}"),
-            get(show).put(replace).delete(remove),
-        )
-        .route(&format!("{CERTIFICATES}/{{id}}/renew"), post(renew))
-        .route(SEALED_CERTIFICATES, get(sealed))
-        .route(ROOT, get(root))
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, CERTIFICATES, list, Permission::Read)
+            .id("certificates")
+            .summary("Lists all certificates, including those that sites are waiting for, without private keys.")
+            .returns::<CertificatesResponse>(200, "The certificates, sorted by ID."),
+        Route::new(Method::GET, format!("{CERTIFICATES}/{{id}}"), show, Permission::CertificateStatus)
+            .id("certificate")
+            .summary("Returns a certificate with its chain, but without its private key.")
+            .returns::<CertificateStatus>(200, "The certificate.")
+            .sets(VERSION)
+            .errors(&[404]),
+        Route::new(Method::PUT, format!("{CERTIFICATES}/{{id}}"), replace, Permission::Certificate)
+            .id("putCertificate")
+            .summary("Uploads or replaces a certificate. Edges use it within a second, without dropping connections.")
+            .segment("id", NODE_ID)
+            .header(IF_VERSION)
+            .header(IF_ABSENT)
+            .takes::<CertificatePut>(REQUEST_BYTES_MAX)
+            .returns::<CertificatePutResponse>(200, "Replaced, or unchanged.")
+            .returns::<CertificatePutResponse>(201, "Created.")
+            .sets(VERSION)
+            .errors(&[400, 412, 413, 422, 503]),
+        Route::new(Method::DELETE, format!("{CERTIFICATES}/{{id}}"), remove, Permission::Certificate)
+            .id("deleteCertificate")
+            .summary("Deletes a certificate. If the cluster obtained it and a site still needs it, the cluster obtains a \
+                 new one.")
+            .header(IF_VERSION)
+            .returns::<CertificatePutResponse>(200, "Deleted.")
+            .errors(&[400, 404, 409, 412, 503]),
+        Route::new(Method::POST, format!("{CERTIFICATES}/{{id}}/renew"), renew, Permission::Certificate)
+            .id("renewCertificate")
+            .summary("Renews an ACME or internal certificate now, or retries a failed order. Get the certificate to see \
+                 the result.")
+            .returns::<CertificateStatus>(202, "Accepted. The order starts as soon as the CA allows it.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::GET, ROOT, root, Permission::Read)
+            .id("certificateAuthority")
+            .summary("Returns the root certificate of the cluster's internal CA, which is used for sites with `tls = \
+                 \"internal\"`.")
+            .responds(200, "The certificate, in PEM format.")
+            .with("application/pem-certificate-chain", text)
+            .errors(&[404]),
+        Route::new(Method::GET, SEALED_CERTIFICATES, sealed, Permission::Node)
+            .id("sealedCertificates")
+            .summary("For edges: returns certificates and their private keys, which are encrypted with the cluster secret.")
+            .query("since", Values::From(0), "The version up to which the edge has all certificates.")
+            .responds(200, "One page of the newer certificates.")
+            .with(JSON, any_object)
+            .sets(MAC)
+            .errors(&[400]),
+    ];
+    labelled("certificates", routes)
 }
 
 /// Returns the version of the certificate set, and the status of each certificate.

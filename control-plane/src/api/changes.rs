@@ -11,7 +11,7 @@ use std::{
 use axum::{
     Json,
     extract::{Query, State, rejection::QueryRejection},
-    http::HeaderMap,
+    http::{HeaderMap, Method},
 };
 use cluster::{
     purge::{Purge, Scope},
@@ -26,6 +26,7 @@ use super::{
     extract::bad_query,
     paths::Paths,
     purges::{RECEIPTS_MAX, recent},
+    route::{Route, Values},
 };
 use crate::{
     access::rights::{Caller, Permission},
@@ -43,6 +44,22 @@ const LIMIT_MAX: usize = 1_000;
 /// Maximum number of scopes shown in the entry for a purge.
 const SCOPES_SHOWN_MAX: usize = 3;
 
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, CHANGES, page, Permission::Read)
+            .label("changes")
+            .id("changes")
+            .summary("Lists changes, newest first: sites, purges, certificates, edges that joined or left, and (for \
+                 administrators) tokens.")
+            .query("before", Values::From(0), "Return only entries before this time, in Unix milliseconds. For the next page, pass the time of the \
+                 last entry.")
+            .query("site", Values::Text, "Return only entries about this site, including its whole history.")
+            .query("limit", Values::UpTo(LIMIT_MAX), "Maximum number of entries; 100 by default. Entries with the same time are never split across pages.")
+            .returns::<Vec<Entry>>(200, "The changes.")
+            .errors(&[400, 503]),
+    ]
+}
+
 /// The query parameters that select changes.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -56,7 +73,7 @@ pub(super) struct ChangesQuery {
 
 /// Responds with a page of changes. The page includes all changes with its oldest timestamp, so that the next page can
 /// start before that time.
-pub(super) async fn page(
+async fn page(
     State(app): State<Arc<App>>,
     paths: Paths,
     caller: Caller,

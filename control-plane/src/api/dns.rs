@@ -3,7 +3,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use axum::{Json, extract::State, http::StatusCode};
+use axum::{
+    Json,
+    extract::State,
+    http::{Method, StatusCode},
+};
 use cluster::{
     certificate::names::{AUTO, strip_brackets},
     membership::node::NodeId,
@@ -18,15 +22,22 @@ use steering::{
     table::report::{REPORT_BYTES_MAX, SteeringExplanation, SteeringReport},
 };
 
-use super::{ApiError, App, blocking, certificates, extract::Pairs};
-use crate::nodes::{
-    dns::{
-        changes::{self, DnsChange},
-        delegation::{self, Delegation},
-        edges,
-        records::{self, DnsRecord, Host},
+use super::{
+    ApiError, App, blocking, certificates,
+    extract::Pairs,
+    route::{Route, Values, labelled},
+};
+use crate::{
+    access::rights::Permission,
+    nodes::{
+        dns::{
+            changes::{self, DnsChange},
+            delegation::{self, Delegation},
+            edges,
+            records::{self, DnsRecord, Host},
+        },
+        edge_client::query::EdgeQuery,
     },
-    edge_client::query::EdgeQuery,
 };
 
 /// The API path of the records and the state of steering.
@@ -37,6 +48,24 @@ pub(crate) const DNS_EXPLAIN: &str = "/v1/dns/explain";
 const NAME_SERVER_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Maximum number of name servers that are queried.
 const NAME_SERVERS_MAX: usize = 3;
+
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, DNS, status, Permission::Read)
+            .id("dns")
+            .summary("Lists the DNS records to create, checks them, and shows where name servers send visitors.")
+            .query("site", Values::Text, "List only the records of this site, besides those of the zone.")
+            .returns::<DnsStatus>(200, "The state of steering by DNS.")
+            .errors(&[400, 404]),
+        Route::new(Method::GET, DNS_EXPLAIN, explain, Permission::Read)
+            .id("explainDns")
+            .summary("Asks a name server which edge a visitor is sent to, and why.")
+            .needs("client", Values::Text, "IP address of the visitor.")
+            .returns::<SteeringExplanation>(200, "The choice and its reasons.")
+            .errors(&[400, 503]),
+    ];
+    labelled("dns", routes)
+}
 
 /// The state of steering by DNS.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -54,7 +83,7 @@ pub(crate) struct DnsStatus {
     pub steering: Option<SteeringReport>,
 }
 
-pub(super) async fn status(
+async fn status(
     State(app): State<Arc<App>>,
     Pairs(pairs): Pairs,
 ) -> Result<Json<DnsStatus>, ApiError> {
@@ -159,7 +188,7 @@ async fn with_records<T: Default + Send + 'static>(
     found.await.ok().flatten().unwrap_or_default()
 }
 
-pub(super) async fn explain(
+async fn explain(
     State(app): State<Arc<App>>,
     Pairs(pairs): Pairs,
 ) -> Result<Json<SteeringExplanation>, ApiError> {

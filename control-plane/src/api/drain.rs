@@ -4,10 +4,9 @@
 use std::sync::Arc;
 
 use axum::{
-    Json, Router,
+    Json,
     extract::State,
     http::{Method, StatusCode},
-    routing::post,
 };
 use cluster::{
     membership::node::{NodeId, Role},
@@ -17,18 +16,42 @@ use runtime::timer::TimeLimit;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{ApiError, App, error::truncated, extract::PathName, nodes::wait_for_gossip};
-use crate::{access::rights::Caller, journal::Entry, nodes::edge_client::EdgeClient, store::json};
+use super::{
+    ApiError, App,
+    error::truncated,
+    extract::PathName,
+    nodes::wait_for_gossip,
+    route::{NODE_ID, Route, labelled},
+};
+use crate::{
+    access::rights::{Caller, Permission},
+    journal::Entry,
+    nodes::edge_client::EdgeClient,
+    store::json,
+};
 
 /// Timeout for an edge to confirm the command.
 const EDGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 /// Maximum size of an edge's response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 1024;
 
-/// Returns the routes for draining an edge.
-pub(super) fn routes() -> Router<Arc<App>> {
-    let path = format!("{NODES}/{{id}}/drain");
-    Router::new().route(&path, post(change).delete(change))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::POST, format!("{NODES}/{{id}}/drain"), change, Permission::Admin)
+            .id("drain")
+            .summary("Drains an edge: steering and other edges stop using it, and its `/readyz` fails. It still serves \
+                 the requests that reach it. This lasts until the edge is put back in service or restarts.")
+            .segment("id", NODE_ID)
+            .returns::<DrainResponse>(200, "The edge is drained.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::DELETE, format!("{NODES}/{{id}}/drain"), change, Permission::Admin)
+            .id("resume")
+            .summary("Puts a drained edge back in service.")
+            .segment("id", NODE_ID)
+            .returns::<DrainResponse>(200, "The edge is back in service.")
+            .errors(&[404, 409, 503]),
+    ];
+    labelled("nodes", routes)
 }
 
 async fn change(

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use axum::{
-    Router,
+    Extension, Router,
     body::{Body, Bytes, to_bytes},
     extract::{Request, State},
     http::{
-        HeaderValue, StatusCode, Uri,
+        HeaderValue, Method, StatusCode, Uri,
         header::{CONTENT_TYPE, FORWARDED},
     },
     response::Response,
-    routing::post,
 };
 use cluster::{
     link::{auth::AuthError, envelope},
@@ -19,8 +18,13 @@ use cluster::{
 };
 use tower::ServiceExt;
 
-use super::{ApiError, App, authentication::error_response, blocking};
-use crate::access::rights::AccessError;
+use super::{
+    ApiError, App,
+    authentication::error_response,
+    blocking,
+    route::{MAC, Route, Values, text},
+};
+use crate::access::rights::{AccessError, Permission};
 
 /// Maximum envelope size, in bytes. An envelope is a third larger than the request inside it.
 const BYTES_MAX: usize = 2 * SUMMARIES_BYTES_MAX;
@@ -29,14 +33,26 @@ const BYTES_MAX: usize = 2 * SUMMARIES_BYTES_MAX;
 const BYTES_MAX_WITH_CLOCK_SKEW: usize = 64 << 10;
 
 /// Returns the route of [`ENVELOPES`]. It is outside the main router and its access control, because each envelope
-/// contains a request that is passed to that router.
-pub(super) fn routes() -> Router<(Arc<App>, Router)> {
-    Router::new().route(ENVELOPES, post(handle))
+/// contains a request that is passed to that router. The handler checks the signature.
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::POST, ENVELOPES, handle, Permission::Node)
+            .id("letter")
+            .summary("For edges behind a proxy that terminates TLS: the body is another request, encrypted with the \
+                 cluster secret. The response is encrypted too.")
+            .needs("body", Values::Text, "BLAKE3 hash of the body, in hex.")
+            .takes_as("text/plain", text)
+            .responds(200, "The encrypted response, whatever its status.")
+            .with("text/plain", text)
+            .sets(MAC)
+            .errors(&[400, 503]),
+    ]
 }
 
 /// Decrypts an envelope, passes the request inside it to the router `all`, and encrypts the response.
 async fn handle(
-    State((app, all)): State<(Arc<App>, Router)>,
+    State(app): State<Arc<App>>,
+    Extension(all): Extension<Router>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();

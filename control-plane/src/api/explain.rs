@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{
     Json,
     extract::State,
-    http::{HeaderMap, StatusCode, Uri},
+    http::{HeaderMap, Method, StatusCode, Uri},
 };
 use cluster::{
     membership::node::NodeId,
@@ -19,9 +19,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use settings::quantity::Span;
 
-use super::{ApiError, App, authentication::sees_secrets, extract::Pairs};
+use super::{
+    ApiError, App,
+    authentication::sees_secrets,
+    extract::Pairs,
+    route::{Route, Values},
+};
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     nodes::edge_client::query::{EdgeQuery, QueryResult},
 };
 
@@ -41,6 +46,33 @@ const QUOTING_SENTENCES: [(&str, &str); 5] = [
     ("the origin gets", " gets "),
     ("after a 404", " gets "),
 ];
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, EXPLAIN, explain, Permission::Read)
+            .label("explain")
+            .id("explain")
+            .summary("Explains how each edge would handle a request for a URL.")
+            .needs(
+                "url",
+                Values::Text,
+                "The URL. The scheme defaults to `https://` if any node serves HTTPS.",
+            )
+            .query(
+                "method",
+                Values::Text,
+                "The request method; GET by default.",
+            )
+            .query("client", Values::Text, "The client's IP address.")
+            .query(
+                "header",
+                Values::Text,
+                "A request header, as `Name:value`. May be repeated.",
+            )
+            .returns::<Explanation>(200, "The explanation from each edge.")
+            .errors(&[400, 404, 503]),
+    ]
+}
 
 /// The response to `GET /v1/explain`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -127,7 +159,7 @@ pub(crate) struct FailedEdge {
 }
 
 /// Queries all live edges, and responds with their combined explanations.
-pub(super) async fn explain(
+async fn explain(
     State(app): State<Arc<App>>,
     caller: Caller,
     headers: HeaderMap,

@@ -1,25 +1,59 @@
-//! `GET /readyz` and `GET /metrics`.
+//! The health checks and the metrics.
 
 use std::sync::{Arc, atomic::Ordering};
 
 use axum::{
     extract::State,
-    http::{StatusCode, header::CONTENT_TYPE},
+    http::{Method, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
 use cluster::membership::GossipStats;
 use runtime::process::metrics::{as_i64, raise_all, set};
 
-use super::{App, blocking, certificates, tunnels};
+use super::{
+    App, blocking, certificates,
+    route::{Route, text},
+    tunnels,
+};
 use crate::{
+    access::rights::Permission,
     certificates::status,
     metrics::{self, Sample},
 };
 
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, "/metrics", metrics, Permission::Public)
+            .label("metrics")
+            .id("metrics")
+            .summary("Returns metrics in the Prometheus text format.")
+            .responds(200, "The metrics.")
+            .with("text/plain", text),
+        Route::new(Method::GET, "/livez", alive, Permission::Public)
+            .label("health")
+            .id("alive")
+            .summary("Liveness check: succeeds if the process is responding.")
+            .responds(200, "The check succeeded.")
+            .with("text/plain", text),
+        Route::new(Method::GET, "/readyz", ready, Permission::Public)
+            .label("health")
+            .id("ready")
+            .summary("Readiness check: succeeds if the control plane sees the cluster and can store changes.")
+            .responds(200, "The check succeeded.")
+            .with("text/plain", text)
+            .responds(503, "Not ready, with the reason: the control plane is starting or stopping, or its disk is not writable.")
+            .with("text/plain", text),
+    ]
+}
+
+async fn alive() -> &'static str {
+    "alive\n"
+}
+
 /// Reports readiness: the control plane sees at least itself in gossip, has read the purge log, can store changes, and
 /// is not shutting down. It stays ready while etcd rejects writes; otherwise all control planes would be taken out of
 /// service, although they can still respond from memory.
-pub(super) async fn ready(State(app): State<Arc<App>>) -> (StatusCode, String) {
+async fn ready(State(app): State<Arc<App>>) -> (StatusCode, String) {
     let has_read = app.purge_log.head().borrow().log != 0;
     let is_stopping = app.requests.is_stopping.load(Ordering::Relaxed);
     let is_seen = app.topology().live_node(&app.config.id).is_some();
@@ -39,7 +73,7 @@ pub(super) async fn ready(State(app): State<Arc<App>>) -> (StatusCode, String) {
 }
 
 /// Responds with all metrics in the Prometheus text format.
-pub(super) async fn metrics(State(app): State<Arc<App>>) -> Response {
+async fn metrics(State(app): State<Arc<App>>) -> Response {
     let certificates = certificates::statuses(&app).await;
     let usage = app.usage.clone();
     // The usage records are locked while traffic is being counted, so this may block.

@@ -10,12 +10,11 @@ use std::{
 };
 
 use axum::{
-    Json, Router,
+    Json,
     body::{Body, Bytes, to_bytes},
-    extract::{ConnectInfo, DefaultBodyLimit, State},
-    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, uri::Authority},
+    extract::{ConnectInfo, State},
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, uri::Authority},
     response::{IntoResponse, Response},
-    routing::{delete, get, post},
 };
 use cluster::{
     crypto::{
@@ -26,8 +25,8 @@ use cluster::{
     link::auth::{AuthError, TIME_WINDOW, Verifier, document_mac},
     membership::node::{NodeId, NodeInfo, Role},
     wire::{
-        ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, CONTROL_PLANES, INVITATIONS,
-        JoinSettings, MAC_HEADER, TIME_HEADER, Trust,
+        ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, CONTROL_PLANES,
+        ErrorResponse, INVITATIONS, JoinSettings, MAC_HEADER, TIME_HEADER, Trust,
     },
 };
 use runtime::sync::locked;
@@ -39,11 +38,13 @@ use super::{
     ApiError, App,
     authentication::{has_body_hash, is_forwarded},
     extract::{FullBody, JsonBody, PathName, from_json},
-    location, session,
+    location,
+    route::{CREATED, Route, labelled},
+    session,
     trust::check_trusted,
 };
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     nodes::topology::Topology,
     store::{json, mirror::wait_until},
     trust::invitations::{
@@ -61,13 +62,35 @@ const CONTROLS_MAX: usize = 8;
 /// Maximum number of names tried when suggesting a free node name.
 const NAMES_TRIED_MAX: usize = 1_000;
 
-/// Returns the routes of [`INVITATIONS`] and [`ADMISSIONS`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(INVITATIONS, get(list).post(invite))
-        .route(&format!("{INVITATIONS}/{{id}}"), delete(withdraw))
-        .route(ADMISSIONS, post(admit))
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, INVITATIONS, list, Permission::Admin)
+            .id("invitations")
+            .summary("Lists all invitations, without their tokens.")
+            .returns::<InvitationList>(200, "The invitations, oldest first.")
+            .errors(&[503]),
+        Route::new(Method::POST, INVITATIONS, invite, Permission::Admin)
+            .id("invite")
+            .summary("Creates a token with which new machines can join the cluster: `edge-node join TOKEN`.")
+            .takes::<InvitationRequest>(REQUEST_BYTES_MAX)
+            .returns::<NewInvitation>(201, "Created. No other response contains the token.")
+            .sets(CREATED)
+            .errors(&[400, 409, 413, 415, 422, 503]),
+        Route::new(Method::DELETE, format!("{INVITATIONS}/{{id}}"), withdraw, Permission::Admin)
+            .id("withdrawInvitation")
+            .summary("Withdraws an open invitation.")
+            .returns::<InvitationStatus>(200, "The withdrawn invitation.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::POST, ADMISSIONS, admit, Permission::Public)
+            .id("admit")
+            .summary("For joining machines: requests the cluster secret. The invitation token authenticates both request \
+                 and response.")
+            .takes::<Admission>(REQUEST_BYTES_MAX)
+            .returns::<AdmissionResponse>(200, "The machine is admitted.")
+            .returns::<ErrorResponse>(410, "The invitation is no longer valid. `error` says since when, and which machine used it.")
+            .errors(&[400, 404, 409, 413, 429, 503]),
+    ];
+    labelled("invitations", routes)
 }
 
 /// An invitation without its secret.

@@ -20,7 +20,7 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::{
     body::Body,
     extract::{ConnectInfo, Request, State},
-    http::{HeaderMap, HeaderName, StatusCode, header::CONTENT_TYPE},
+    http::{HeaderMap, HeaderName, Method, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
 use cluster::wire::Summaries;
@@ -31,7 +31,13 @@ use self::{
     events::{INITIAL_MINUTES, Pulse, empty_pulse, event, minutes},
     transfers::Transfers,
 };
-use super::{ApiError, App, authentication::reauthenticate, blocking, session::check_host};
+use super::{
+    ApiError, App,
+    authentication::reauthenticate,
+    blocking,
+    route::{Route, text},
+    session::check_host,
+};
 use crate::{
     access::rights::{Caller, Permission},
     api::connection::LongLivedFlag,
@@ -41,6 +47,24 @@ use crate::{
 pub(crate) const LIVE: &str = "/v1/live";
 /// The header that, with the value `no`, makes nginx forward each event without buffering.
 const BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, LIVE, stream, Permission::Read)
+            .label("live")
+            .id("live")
+            .summary("Streams live activity as server-sent events, until the client disconnects.")
+            .details("The data of each event is JSON. `pulse`: the traffic of the last minute, every 2 seconds. `minute`: \
+                 traffic by source, in bits per second; the first event covers the last hour. `transfer`: a sample of \
+                 the edges' fetches. `purge`: a purge receipt. `change`: an entry of `/v1/changes`. `nodes` and \
+                 `problems`: the responses of `/v1/nodes` and `/v1/problems`, when they change. Without a `read` or \
+                 `admin` token, a pulse has only its time, and traffic events are not sent. A client that reads too \
+                 slowly is disconnected, and may reconnect.")
+            .responds(200, "The events.")
+            .with("text/event-stream", text)
+            .errors(&[503]),
+    ]
+}
 
 /// The event subscribers, and the transfer samples queued for them.
 #[derive(Debug, Default)]
@@ -65,7 +89,7 @@ impl Live {
 
 /// Streams events until the client disconnects, reads too slowly or loses read access, or until this control plane
 /// shuts down.
-pub(super) async fn stream(
+async fn stream(
     State(app): State<Arc<App>>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     caller: Caller,

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{
     body::Bytes,
     extract::State,
-    http::{HeaderMap, StatusCode},
+    http::{HeaderMap, Method, StatusCode},
 };
 use cluster::{
     membership::node::{NodeId, NodeInfo, Role},
@@ -19,7 +19,7 @@ use cluster::{
     },
     wire::{
         AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
-        MisbehaviourReport, QuarantinedNode,
+        MISBEHAVIOUR_REPORTS, MisbehaviourReport, QuarantinedNode,
     },
 };
 use futures_util::future::join_all;
@@ -27,9 +27,12 @@ use runtime::timer::TimeLimit;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-use super::{ApiError, App};
+use super::{
+    ApiError, App,
+    route::{JSON, Route, any_object},
+};
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     nodes::{
         misbehaviour_reports::{Case, Decision, InvestigationGuard, UnprovenReport, decide},
         topology::Topology,
@@ -53,8 +56,22 @@ const URL_SHOWN_MAX: usize = 200;
 /// The origin response that each witness got; `None` if it got nothing comparable.
 type WitnessResponses = Vec<(NodeId, Option<OriginResponse>)>;
 
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::POST, MISBEHAVIOUR_REPORTS, receive, Permission::Node)
+            .label("accusations")
+            .id("accuse")
+            .summary("For edges: reports that an object from another node differs from the origin's. The control plane \
+                 has other edges check the origin. If they confirm the report, the node that signed the object is \
+                 quarantined.")
+            .takes_as(JSON, any_object)
+            .responds(202, "Accepted. The result appears in `/v1/nodes` or `/v1/problems`.")
+            .errors(&[400, 413, 429]),
+    ]
+}
+
 /// Accepts an accusation, and investigates it in the background.
-pub(super) async fn receive(
+async fn receive(
     State(app): State<Arc<App>>,
     caller: Caller,
     headers: HeaderMap,

@@ -7,7 +7,7 @@ use axum::{
     Json,
     body::Bytes,
     extract::{Request, State},
-    http::{HeaderMap, StatusCode, Uri},
+    http::{HeaderMap, Method, StatusCode, Uri},
     middleware::Next,
     response::Response,
 };
@@ -17,8 +17,8 @@ use cluster::{
         view::ClusterView,
     },
     wire::{
-        ClockSkew, HONOURS_AGE_HEADER, Join, JoinResponse, Machine, NODE_HEADER, NodeStatus,
-        QuarantinedNode, RevokedNode, SameId,
+        ClockSkew, HONOURS_AGE_HEADER, JOIN, Join, JoinResponse, Machine, NODE_HEADER, NODES,
+        NodeStatus, QuarantinedNode, RevokedNode, SameId,
     },
 };
 use runtime::timer::TimeLimit;
@@ -30,8 +30,13 @@ use tracing::debug;
 use super::{
     ApiError, App, blocking,
     paths::{HidePaths, Paths},
+    route::{JSON, MAC, Route, any_object, labelled},
 };
-use crate::{access::rights::Caller, nodes::topology::Topology, store::json};
+use crate::{
+    access::rights::{Caller, Permission},
+    nodes::topology::Topology,
+    store::json,
+};
 
 /// Maximum age of a purge log page that is sent to older edge versions, which treat every page as current. It is longer
 /// than an etcd leader election.
@@ -41,6 +46,25 @@ const GOSSIP_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 
 /// The response to `GET /v1/nodes`.
 // Clients read it as `cluster::wire::NodesResponse`, which has fewer details about each node.
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, NODES, list, Permission::Read)
+            .id("nodes")
+            .summary("Lists all nodes, sorted by name.")
+            .returns::<Nodes>(200, "The nodes."),
+        Route::new(Method::POST, JOIN, join, Permission::Node)
+            .id("join")
+            .summary("For edges: announces that the edge is about to serve from its cache, so that purges wait for it \
+                 from now on.")
+            .takes_as(JSON, any_object)
+            .responds(200, "The end of the purge log, and the other control planes.")
+            .with(JSON, any_object)
+            .sets(MAC)
+            .errors(&[400]),
+    ];
+    labelled("nodes", routes)
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 pub(super) struct Nodes {
     nodes: Vec<Node>,
@@ -197,10 +221,7 @@ impl Nodes {
 }
 
 /// Responds with all nodes.
-pub(super) async fn list(
-    State(app): State<Arc<App>>,
-    paths: Paths,
-) -> Result<Json<Nodes>, ApiError> {
+async fn list(State(app): State<Arc<App>>, paths: Paths) -> Result<Json<Nodes>, ApiError> {
     // The machine statistics are locked while traffic is being counted, so this may block.
     blocking(move || paths.apply(node_list(&app)))
         .await
@@ -328,7 +349,7 @@ pub(super) fn duplicate_ids(topology: &Topology) -> Vec<SameId> {
 
 /// Registers an edge so that future purges wait for it, and returns the end of the purge log. Purges up to that
 /// position did not wait for the edge.
-pub(super) async fn join(
+async fn join(
     State(app): State<Arc<App>>,
     caller: Caller,
     uri: Uri,

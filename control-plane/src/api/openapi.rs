@@ -1,44 +1,90 @@
-//! `GET /v1/openapi.json`: the description of this API. The paths are written by hand in `openapi/`, with one file per
-//! resource; the [`schemas`] are derived from the Rust types. Tests compare the description with the routes, their
-//! permissions ([`crate::access::rights`]), and real responses.
+//! The OpenAPI document, which is made from the [routes](super::route). The [`schemas`] are derived from the Rust
+//! types, and tests compare them with real responses.
 
 pub(crate) mod schemas;
 
-use serde_json::{Map, Value, json};
+use axum::{
+    Extension,
+    http::{Method, header::CONTENT_TYPE},
+    response::IntoResponse,
+};
+use bytes::Bytes;
+use cluster::wire::ErrorResponse;
+use schemars::{SchemaGenerator, generate::Contract};
+use serde_json::{Value, json};
 
-/// The parts of the description. Each may have `paths`, `responses`, and `schemas` that have no Rust type.
-const PARTS: [&str; 16] = [
-    include_str!("openapi/common.json"),
-    include_str!("openapi/nodes.json"),
-    include_str!("openapi/dns.json"),
-    include_str!("openapi/sites.json"),
-    include_str!("openapi/certificates.json"),
-    include_str!("openapi/purges.json"),
-    include_str!("openapi/warm.json"),
-    include_str!("openapi/usage.json"),
-    include_str!("openapi/live.json"),
-    include_str!("openapi/tokens.json"),
-    include_str!("openapi/trust.json"),
-    include_str!("openapi/tunnels.json"),
-    include_str!("openapi/recovery.json"),
-    include_str!("openapi/invitations.json"),
-    include_str!("openapi/health.json"),
-    include_str!("openapi/room.json"),
+use super::route::{JSON, Route, any_object};
+use crate::access::rights::Permission;
+
+/// The meaning of the errors that many routes have.
+const ERRORS: [(u16, &str); 13] = [
+    (
+        400,
+        "The request is invalid; `field` names the invalid part.",
+    ),
+    (401, "The token is missing, unknown or expired."),
+    (
+        403,
+        "The token lacks the required role or site; or no tokens exist yet and the request is not from the control plane's machine; or a browser sent a change without `X-CDN-Room: 1`.",
+    ),
+    (404, "Not found."),
+    (409, "The change conflicts with the current state."),
+    (412, "The resource has changed, so the precondition failed."),
+    (413, "The body is too large."),
+    (415, "The media type is not supported."),
+    (
+        422,
+        "The body is valid JSON, but does not match the schema.",
+    ),
+    (
+        429,
+        "Too many concurrent requests, or too many invalid tokens. `Retry-After` says when to retry.",
+    ),
+    (500, "The change could not be written to disk."),
+    (501, "Not supported."),
+    (
+        503,
+        "The store or the edges are not responding. `error` says which.",
+    ),
 ];
 
-/// Merges all parts into the OpenAPI document.
-pub(super) fn document() -> Value {
-    let mut all = [Map::new(), schemas::derived(), Map::new()];
-    for part in PARTS {
-        let mut part: Value =
-            serde_json::from_str(part).expect("the embedded OpenAPI files are valid JSON");
-        for (name, all) in ["paths", "schemas", "responses"].iter().zip(&mut all) {
-            if let Some(Value::Object(part)) = part.get_mut(name).map(Value::take) {
-                all.extend(part);
-            }
-        }
+/// The document as JSON.
+#[derive(Clone)]
+pub(super) struct Document(pub Bytes);
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, "/v1/openapi.json", show, Permission::Public)
+            .label("openapi")
+            .id("openapi")
+            .summary("Returns this OpenAPI document.")
+            .responds(200, "An OpenAPI 3.1 document.")
+            .with(JSON, any_object),
+    ]
+}
+
+async fn show(Extension(Document(json)): Extension<Document>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, JSON)], json)
+}
+
+/// Describes `routes`.
+pub(super) fn document(routes: &[Route]) -> Value {
+    let mut requests = schemas::generator(Contract::Deserialize);
+    let mut responses = schemas::generator(Contract::Serialize);
+    let mut paths = json!({});
+    for route in routes {
+        let mut operation = operation(route, &mut requests);
+        operation["responses"] = responses_of(route, &mut responses);
+        paths[&route.path][route.method.as_str().to_lowercase()] = operation;
     }
-    let [paths, schemas, responses] = all;
+    let error = json!({JSON: {"schema": responses.subschema_for::<ErrorResponse>()}});
+    let mut errors = json!({});
+    for (status, about) in ERRORS {
+        errors[format!("E{status}")] = json!({"description": about, "content": error});
+    }
+    // A type that occurs in both requests and responses is described as in a request.
+    let mut schemas = responses.take_definitions(true);
+    schemas.extend(requests.take_definitions(true));
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -57,7 +103,7 @@ pub(super) fn document() -> Value {
         "paths": paths,
         "components": {
             "schemas": schemas,
-            "responses": responses,
+            "responses": errors,
             "securitySchemes": {
                 "token": {
                     "type": "http",
@@ -76,125 +122,103 @@ pub(super) fn document() -> Value {
     })
 }
 
+/// Describes a route, without its responses.
+fn operation(route: &Route, types: &mut SchemaGenerator) -> Value {
+    let own = &route.operation;
+    let mut operation = json!({
+        "operationId": own.id,
+        "summary": own.summary,
+        "security": security(route.policy.permission),
+    });
+    if let Some(details) = own.details {
+        operation["description"] = details.into();
+    }
+    let is_described = |name: &&str| own.parameters.iter().any(|one| one["name"] == *name);
+    let segments = route.path.split(['{', '}']).skip(1).step_by(2);
+    let segments = segments.filter(|name| !is_described(name)).map(
+        |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
+    );
+    let parameters: Vec<_> = segments.chain(own.parameters.iter().cloned()).collect();
+    if !parameters.is_empty() {
+        operation["parameters"] = parameters.into();
+    }
+    for (media_type, schema) in &own.body {
+        let body = &mut operation["requestBody"];
+        body["required"] = (!own.is_body_optional).into();
+        body["content"][media_type]["schema"] = schema(types).into();
+    }
+    operation
+}
+
+fn responses_of(route: &Route, types: &mut SchemaGenerator) -> Value {
+    let own = &route.operation;
+    let mut responses = json!({});
+    for (status, about) in &own.responses {
+        let response = &mut responses[status.to_string()];
+        response["description"] = json!(about);
+        for (name, about) in own.headers.iter().filter(|_| *status < 300) {
+            response["headers"][name] = json!({"description": about, "schema": {"type": "string"}});
+        }
+    }
+    for (status, media_type, schema) in &own.contents {
+        responses[status.to_string()]["content"][media_type]["schema"] = schema(types).into();
+    }
+    let of_access = [401, 403]
+        .iter()
+        .filter(|_| route.policy.permission != Permission::Public);
+    for status in own.errors.iter().chain(of_access) {
+        responses[status.to_string()]["$ref"] = format!("#/components/responses/E{status}").into();
+    }
+    responses
+}
+
+/// Lists the credentials that give `permission`, other than an admin token. `{}` stands for none.
+fn security(permission: Permission) -> Value {
+    let [read, purge, certificates, admin] =
+        ["read", "purge", "certificates", "admin"].map(|role| json!({"token": [role]}));
+    match permission {
+        Permission::Public => json!([{}]),
+        Permission::Authenticated => json!([read, purge, certificates]),
+        Permission::Read => json!([{}, read]),
+        Permission::Receipt => json!([{}, read, purge]),
+        Permission::CertificateStatus => json!([{}, read, certificates]),
+        Permission::Usage => json!([read]),
+        Permission::Requests => json!([read, purge]),
+        Permission::Certificate => json!([certificates]),
+        Permission::Node => json!([{"node": []}]),
+        Permission::Purge => json!([purge]),
+        Permission::Admin => json!([admin]),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-
-    use cluster::purge_dialects::is_purge;
+    use std::collections::BTreeSet;
 
     use super::*;
-    use crate::{
-        access::rights::{Permission, SESSION, required_permission},
-        api::{envelopes, resources},
-    };
-
-    /// Returns the paths and methods of the real routers.
-    fn routes() -> BTreeMap<String, BTreeSet<String>> {
-        let mut routes = routes_in(&format!("{:?}", resources()));
-        routes.extend(routes_in(&format!("{:?}", envelopes::routes())));
-        routes
-    }
-
-    /// Parses a router's paths and methods from its `Debug` output.
-    fn routes_in(debug_output: &str) -> BTreeMap<String, BTreeSet<String>> {
-        let (debug_output, _) = debug_output.split_once("fallback_router").unwrap();
-        let (methods, paths) = debug_output.split_once("paths: {").unwrap();
-        let id = |text: &str| text.split(')').next().unwrap().to_owned();
-        let methods: BTreeMap<_, _> = methods
-            .split("RouteId(")
-            .skip(1)
-            .map(|route| {
-                let allowed = route.split("allow_header: Bytes(b\"").nth(1).unwrap();
-                let allowed = allowed.split('"').next().unwrap();
-                let allowed = allowed.split(',').map(str::to_ascii_lowercase);
-                (id(route), allowed.filter(|m| m != "head").collect())
-            })
-            .collect();
-        let paths = paths.split("RouteId(").skip(1);
-        paths
-            .map(|route| {
-                let path = route.split('"').nth(1).unwrap().to_owned();
-                (path, BTreeSet::clone(&methods[&id(route)]))
-            })
-            .collect()
-    }
-
-    fn object(value: &Value) -> &Map<String, Value> {
-        value.as_object().unwrap()
-    }
 
     #[test]
-    fn the_description_matches_the_routes() {
-        let document = document();
-        let described: BTreeMap<String, BTreeSet<String>> = object(&document["paths"])
-            .iter()
-            .map(|(path, methods)| (path.clone(), object(methods).keys().cloned().collect()))
-            .collect();
-        let routes = routes();
-        assert!(routes.len() > 10, "{routes:?}");
-        // Purges in the formats of Fastly and Varnish have no routes: they are handled before routing.
-        let (vendor_purges, described): (BTreeMap<_, _>, BTreeMap<_, _>) = described
-            .into_iter()
-            .partition(|(path, _)| is_purge("POST", path));
-        assert_eq!(vendor_purges.len(), 3, "{vendor_purges:?}");
-        assert!(
-            vendor_purges
-                .values()
-                .all(|methods| methods.iter().eq(["post"]))
-        );
-        assert_eq!(described, routes);
-    }
-
-    #[test]
-    fn the_description_names_the_roles() {
-        let document = document();
-        let mut ids = BTreeSet::new();
-        for (path, methods) in object(&document["paths"]) {
-            for (method, operation) in object(methods) {
-                let id = operation["operationId"].as_str().unwrap();
-                assert!(ids.insert(id.to_owned()), "{id} appears twice");
-                let needed = required_permission(&method.to_ascii_uppercase(), path);
-                let expected = match needed {
-                    Permission::Public => json!([{}]),
-                    Permission::Authenticated => {
-                        json!([{"token": ["read"]}, {"token": ["purge"]}, {"token": ["certificates"]}])
-                    }
-                    Permission::Read => json!([{}, {"token": ["read"]}]),
-                    Permission::Receipt => json!([{}, {"token": ["read"]}, {"token": ["purge"]}]),
-                    Permission::CertificateStatus => {
-                        json!([{}, {"token": ["read"]}, {"token": ["certificates"]}])
-                    }
-                    Permission::Usage => json!([{"token": ["read"]}]),
-                    Permission::Requests => json!([{"token": ["read"]}, {"token": ["purge"]}]),
-                    Permission::Certificate => json!([{"token": ["certificates"]}]),
-                    Permission::Node => json!([{"node": []}]),
-                    Permission::Purge => json!([{"token": ["purge"]}]),
-                    Permission::Admin => json!([{"token": ["admin"]}]),
-                };
-                assert_eq!(operation["security"], expected, "{method} {path}");
-                let responses = object(&operation["responses"]);
-                // Signing in and out need no permission, but have their own error responses.
-                let is_session = path == SESSION && needed == Permission::Public;
-                for status in ["401", "403"].into_iter().filter(|_| !is_session) {
-                    let is_described = responses.contains_key(status);
-                    assert_eq!(
-                        is_described,
-                        needed != Permission::Public,
-                        "{method} {path}: {status}"
-                    );
-                }
-                let named = path.matches('{').count();
-                let parameters = operation["parameters"].as_array();
-                let parameters = parameters.into_iter().flatten();
-                let in_path = parameters.filter(|p| p["in"] == "path");
-                assert_eq!(in_path.count(), named, "{method} {path}");
-            }
+    fn every_route_has_its_own_id_a_summary_and_a_response() {
+        let mut ids = BTreeSet::from([""]);
+        for Route {
+            method,
+            path,
+            operation,
+            ..
+        } in crate::api::routes()
+        {
+            assert!(ids.insert(operation.id), "{method} {path} needs its own ID");
+            assert!(!operation.summary.is_empty(), "{method} {path}: summary");
+            assert!(!operation.responses.is_empty(), "{method} {path}: response");
         }
     }
 
     #[test]
     fn descriptions_have_no_rust_syntax() {
-        for (name, schema) in schemas::derived() {
+        for (name, schema) in document(&crate::api::routes())["components"]["schemas"]
+            .as_object()
+            .unwrap()
+        {
             let text = schema.to_string();
             for syntax in ["[`", "](", "`None`"] {
                 assert!(
@@ -217,7 +241,7 @@ mod tests {
                 _ => {}
             }
         }
-        let document = document();
+        let document = document(&crate::api::routes());
         let mut found = Vec::new();
         references(&document, &mut found);
         for reference in &found {
@@ -225,7 +249,7 @@ mod tests {
             assert!(document.pointer(pointer).is_some(), "{reference}");
         }
         for kind in ["schemas", "responses"] {
-            for name in object(&document["components"][kind]).keys() {
+            for name in document["components"][kind].as_object().unwrap().keys() {
                 let reference = format!("#/components/{kind}/{name}");
                 assert!(
                     found.contains(&&*reference),

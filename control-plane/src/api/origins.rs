@@ -5,16 +5,26 @@ use std::{
     sync::Arc,
 };
 
-use axum::{Json, extract::State};
+use axum::{Json, extract::State, http::Method};
 use cluster::wire::{Place, origin_id};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{ApiError, App, blocking};
-use crate::doctor::Facts;
+use super::{ApiError, App, blocking, route::Route};
+use crate::{access::rights::Permission, doctor::Facts};
 
 /// The API path of the origin list.
 pub(crate) const ORIGINS: &str = "/v1/origins";
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, ORIGINS, list, Permission::Read)
+            .label("origins")
+            .id("origins")
+            .summary("Lists the origins of all sites, with their location and health.")
+            .returns::<Vec<OriginStatus>>(200, "The origins."),
+    ]
+}
 
 /// The location and health of an origin.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -42,7 +52,7 @@ pub(super) struct OriginStatus {
 }
 
 /// Responds with all origins, grouped by site.
-pub(super) async fn list(State(app): State<Arc<App>>) -> Result<Json<Vec<OriginStatus>>, ApiError> {
+async fn list(State(app): State<Arc<App>>) -> Result<Json<Vec<OriginStatus>>, ApiError> {
     // With thousands of sites, this would block a runtime thread for too long.
     blocking(move || statuses(&app)).await.map(Json)
 }

@@ -9,7 +9,11 @@ use std::{
     time::Duration,
 };
 
-use axum::{Json, extract::State, http::StatusCode};
+use axum::{
+    Json,
+    extract::State,
+    http::{Method, StatusCode},
+};
 use cluster::{
     certificate::{authority::root_name, split_restriction},
     membership::node::{NodeId, Role},
@@ -23,8 +27,10 @@ use super::{
     ApiError, App, blocking, certificates,
     nodes::{duplicate_ids, overdue_purges},
     paths::Paths,
+    route::{Route, labelled},
 };
 use crate::{
+    access::rights::Permission,
     certificates::{needs::uncovered, upload::foreign_name},
     doctor::{
         DiskUse, Facts, Health, Memory, MissingPurges, NameCache, NodeFacts, Problem, Report,
@@ -69,20 +75,31 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum size of an edge's health response, including the details of all its problems.
 const HEALTH_BYTES_MAX: usize = 256 << 10;
 
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, PROBLEMS, list, Permission::Read)
+            .id("problems")
+            .summary("Lists the cluster's problems and how to fix them, most severe first. The list may be a few seconds \
+                 old.")
+            .returns::<Vec<Problem>>(200, "The problems.")
+            .errors(&[503]),
+        Route::new(Method::GET, DOCTOR, doctor, Permission::Read)
+            .id("doctor")
+            .summary("Checks all nodes now, which takes a few seconds, and returns the problems and what was checked.")
+            .returns::<Report>(200, "The report.")
+            .errors(&[503]),
+    ];
+    labelled("problems", routes)
+}
+
 /// Responds with the problems, most severe first.
-pub(super) async fn list(
-    State(app): State<Arc<App>>,
-    paths: Paths,
-) -> Result<Json<Vec<Problem>>, ApiError> {
+async fn list(State(app): State<Arc<App>>, paths: Paths) -> Result<Json<Vec<Problem>>, ApiError> {
     let report = app.doctor.last().await.ok_or_else(timeout_error)?;
     Ok(Json(paths.apply(report.problems.clone())))
 }
 
 /// Runs a new check, and responds with its report.
-pub(super) async fn doctor(
-    State(app): State<Arc<App>>,
-    paths: Paths,
-) -> Result<Json<Report>, ApiError> {
+async fn doctor(State(app): State<Arc<App>>, paths: Paths) -> Result<Json<Report>, ApiError> {
     let report = app.doctor.check_now().await.ok_or_else(timeout_error)?;
     Ok(Json(paths.apply(Report::clone(&report))))
 }

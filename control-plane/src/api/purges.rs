@@ -1,32 +1,31 @@
 //! `POST /v1/purges`, `GET /v1/purges` and `GET /v1/purges/{seq}`: purges, and their receipts from each edge. Purge
 //! requests in the formats of Fastly and Varnish work as well ([`cluster::purge_dialects`]).
 
-mod dialects;
+pub(super) mod dialects;
 mod request;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
-    Json, Router,
+    Json,
     body::Bytes,
     extract::{
-        DefaultBodyLimit, Query, State,
+        Query, State,
         rejection::{BytesRejection, QueryRejection},
     },
-    http::{HeaderMap, StatusCode, Uri},
+    http::{HeaderMap, Method, StatusCode, Uri},
     response::{IntoResponse, Response},
-    routing::get,
 };
 use cluster::{
     object::key::Key,
     purge::{CAUSE_PARAMETER, NAME_PARAMETER, Position, Purge, SCOPE_BYTES_MAX, SCOPES_MAX},
     purge_dialects::{resolve, site_of},
-    wire::{PURGE_PAGE_MAX, PURGES, PurgeRequest, PurgeStatus, PurgeWait},
+    wire::{PURGE_PAGE_MAX, PURGES, PurgePage, PurgeRequest, PurgeStatus, PurgeWait},
 };
+use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-pub(super) use self::dialects::handle_vendor_purge;
 use super::{
     ApiError, App,
     error::truncated,
@@ -34,9 +33,10 @@ use super::{
     location,
     nodes::check_log_age,
     paths::Paths,
+    route::{CREATED, JSON, Route, Values, labelled},
 };
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     purge_log::{AppendError, receipts::WAIT_MAX},
 };
 
@@ -48,12 +48,41 @@ const CAUSE_CHARS_MAX: usize = 120;
 /// Maximum number of purges in a response with receipts, since each purge has a receipt for every edge.
 pub(super) const RECEIPTS_MAX: usize = 100;
 
-/// Returns the routes of [`PURGES`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(PURGES, get(page).post(create))
-        .route(&format!("{PURGES}/{{seq}}"), get(show))
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, PURGES, page, Permission::Read)
+            .id("purgeLog")
+            .summary("Returns a page of the purge log, oldest first.")
+            .query("after", Values::From(0), "Return only records after this sequence number.")
+            .query("last", Values::UpTo(PURGE_PAGE_MAX), "Return only this many of the latest records. Cannot be combined with `log`, `after` or `limit`.")
+            .query("receipts", Values::Flag, "With `last` (at most 100): return the purges with each edge's receipt, newest first.")
+            .query("log", Values::From(0), "The ID of the log that the client knows. If the current log has another ID, the response starts at \
+                 its beginning.")
+            .query("limit", Values::UpTo(PURGE_PAGE_MAX), "Maximum number of records.")
+            .responds(200, "The records. The response has a MAC unless it contains receipts.")
+            .with(JSON, page_schema)
+            .errors(&[400, 503]),
+        Route::new(Method::POST, PURGES, create, Permission::Purge)
+            .id("purge")
+            .summary("Purges URLs, prefixes, tags or a whole site on every edge. An edge that has acknowledged the purge \
+                 never serves the purged objects again.")
+            .details("The purge is logged regardless of the edges' receipts. Edges that are late or unreachable apply it \
+                 before they serve again. A `purge` token is limited to its sites.")
+            .takes::<PurgeRequest>(REQUEST_BYTES_MAX)
+            .returns::<PurgeStatus>(200, "The purge is logged. The response has a receipt for each edge.")
+            .sets(CREATED)
+            .errors(&[400, 404, 413, 422, 503]),
+        Route::new(Method::GET, format!("{PURGES}/{{seq}}"), show, Permission::Receipt)
+            .id("purgeStatus")
+            .summary("Returns a purge, with each edge's receipt.")
+            .returns::<PurgeStatus>(200, "The purge.")
+            .errors(&[404]),
+    ];
+    labelled("purges", routes)
+}
+
+fn page_schema(types: &mut SchemaGenerator) -> Schema {
+    json_schema!({"oneOf": [types.subschema_for::<PurgePage>(), types.subschema_for::<Vec<PurgeStatus>>()]})
 }
 
 async fn create(

@@ -3,14 +3,24 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use axum::{Json, extract::State, http::Uri, response::Response};
+use axum::{
+    Json,
+    extract::State,
+    http::{Method, Uri},
+    response::Response,
+};
 use cluster::{
     membership::node::NodeId,
-    wire::{EdgesResponse, PeersResponse},
+    wire::{EDGES, EdgesResponse, PEERS, PeersResponse},
 };
 
-use super::{ApiError, App, extract::Pairs};
+use super::{
+    ApiError, App,
+    extract::Pairs,
+    route::{MAC, NODE_ID, Route, Values},
+};
 use crate::{
+    access::rights::Permission,
     nodes::steer::rank::{self, ClientLocation},
     store::json,
 };
@@ -22,8 +32,38 @@ const LIMIT_MAX: usize = 1_000;
 /// Default number of entries in a ranking: more than any node tries.
 const LIMIT_DEFAULT: usize = 32;
 
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, PEERS, peers, Permission::Read)
+            .label("peers")
+            .id("peers")
+            .summary("Ranks the peers of a node, best first.")
+            .needs("node", NODE_ID, "Name of the node.")
+            .query(
+                "limit",
+                Values::UpTo(LIMIT_MAX),
+                "Maximum number of entries; 32 by default.",
+            )
+            .returns::<PeersResponse>(200, "The ranking.")
+            .sets(MAC)
+            .errors(&[400, 404]),
+        Route::new(Method::GET, EDGES, edges, Permission::Read)
+            .label("edges")
+            .id("edges")
+            .summary("Ranks the edges for a visitor, best first.")
+            .needs("client", Values::Text, "IP address of the visitor.")
+            .query(
+                "limit",
+                Values::UpTo(LIMIT_MAX),
+                "Maximum number of entries; 32 by default.",
+            )
+            .returns::<EdgesResponse>(200, "The ranking.")
+            .errors(&[400]),
+    ]
+}
+
 /// Responds with the ranked peers of one node. The response has a MAC.
-pub(super) async fn peers(
+async fn peers(
     State(app): State<Arc<App>>,
     uri: Uri,
     Pairs(pairs): Pairs,
@@ -44,7 +84,7 @@ pub(super) async fn peers(
 }
 
 /// Responds with the ranked edges for one client address.
-pub(super) async fn edges(
+async fn edges(
     State(app): State<Arc<App>>,
     Pairs(pairs): Pairs,
 ) -> Result<Json<EdgesResponse>, ApiError> {

@@ -14,11 +14,10 @@ mod sources;
 use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
-    Json, Router,
-    extract::{DefaultBodyLimit, State},
-    http::{StatusCode, header::CONTENT_TYPE},
+    Json,
+    extract::State,
+    http::{Method, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
-    routing::{delete, get, post},
 };
 use cluster::{
     crypto::{identity::NodeKey, sealed, secret::NewSecret},
@@ -37,9 +36,11 @@ use super::{
     complexity::check_outer_json,
     error::truncated,
     extract::{FullBody, JsonBody, PathName},
+    route::{BODY_BYTES_DEFAULT, NODE_ID, Route},
+    sites::CHANGE_TIMEOUT,
 };
 use crate::{
-    access::rights::{BACKUP, Caller},
+    access::rights::{BACKUP, Caller, Permission},
     doctor::OLDER_SECRET,
     store::{
         backup::{Backup, IN_RECOVERY},
@@ -77,18 +78,60 @@ pub(crate) struct ImportedSecret {
     pub in_use: bool,
 }
 
-/// Returns the routes for backup and recovery.
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(BACKUP, get(backup))
-        .route(&format!("{NODES}/{{id}}/recover"), post(recover_from_edge))
-        .route(
-            RECOVERY,
-            post(recover).layer(DefaultBodyLimit::max(COPIES_BYTES_MAX)),
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, BACKUP, backup, Permission::Admin)
+            .id("backup")
+            .summary("Returns a backup of the store, for `control-plane restore`.")
+            .returns::<Backup>(200, "The backup.")
+            .errors(&[503]),
+        Route::new(
+            Method::POST,
+            SECRET_IMPORT,
+            import_secret,
+            Permission::Admin,
         )
-        .route(SECRET_IMPORT, post(import_secret))
-        .route(COPIES, delete(discard))
-        .route(ADOPTION, post(adopt))
+        .id("importSecret")
+        .summary("Gives this control plane the cluster secret of an edge or of a backup.")
+        .takes::<NewSecret>(BODY_BYTES_DEFAULT)
+        .returns::<ImportedSecret>(200, "The secret was stored.")
+        .errors(&[400, 409, 415, 422, 503]),
+        Route::new(Method::POST, RECOVERY, recover, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("recover")
+            .summary("Takes the newest of each item from the store, a backup and all edges.")
+            .takes::<RecoveryRequest>(COPIES_BYTES_MAX)
+            .returns::<Recovery>(200, "The changes.")
+            .errors(&[400, 409, 413, 503]),
+        Route::new(
+            Method::POST,
+            format!("{NODES}/{{id}}/recover"),
+            recover_from_edge,
+            Permission::Admin,
+        )
+        .label("nodes")
+        .timeout(CHANGE_TIMEOUT)
+        .id("recoverFromEdge")
+        .summary("Takes the newest of each item from the store and one edge.")
+        .segment("id", NODE_ID)
+        .returns::<Recovery>(200, "The changes.")
+        .errors(&[404, 409, 503]),
+        Route::new(Method::POST, ADOPTION, adopt, Permission::Admin)
+            .id("adoptEdges")
+            .summary(
+                "Points all known edges to this control plane, after a restore at another address.",
+            )
+            .returns::<BTreeMap<String, Option<String>>>(
+                200,
+                "By edge, the reason why it has not moved; null if it has.",
+            )
+            .errors(&[503]),
+        Route::new(Method::DELETE, COPIES, discard, Permission::Admin)
+            .id("discardCopies")
+            .summary("Makes all edges drop what they have kept of a lost store.")
+            .returns::<Recovery>(200, "All edges now drop what the store lacks.")
+            .errors(&[409, 503]),
+    ]
 }
 
 async fn backup(State(app): State<Arc<App>>) -> Result<Response, ApiError> {

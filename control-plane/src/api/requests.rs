@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{
     Json,
     extract::{Query, State, rejection::QueryRejection},
-    http::StatusCode,
+    http::{Method, StatusCode},
 };
 use cluster::{
     membership::node::NodeId,
@@ -19,11 +19,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiError, App, blocking, error::truncated, explain::FailedEdge, extract::bad_query,
+    ApiError, App, blocking,
+    error::truncated,
+    explain::FailedEdge,
+    extract::bad_query,
     paths::Paths,
+    route::{Route, Values},
 };
 use crate::{
-    access::rights::Caller, nodes::edge_client::query::EdgeQuery, sites::SiteRejection, store::json,
+    access::rights::{Caller, Permission},
+    nodes::edge_client::query::EdgeQuery,
+    sites::SiteRejection,
+    store::json,
 };
 
 /// Timeout for the responses of the edges.
@@ -34,6 +41,30 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const TYPED_PARAMETERS: [&str; 8] = [
     "status", "rule", "cache", "address", "since", "by", "slowest", "limit",
 ];
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, REQUESTS, list, Permission::Requests)
+            .label("requests")
+            .id("recentRequests")
+            .summary("Lists or groups the sampled requests of all edges. A purge token sees only its sites. Only an admin \
+                 token sees paths, and can filter by them.")
+            .query("site", Values::Text, "Only this site.")
+            .query("status", Values::Text, "Only this status or range: `403`, `5xx`, `400-499`.")
+            .query("rule", Values::From(1), "Only requests that the access rule with this number has refused.")
+            .query("cache", Values::OneOf(&["uncached", "hit", "stale", "revalidated", "miss", "collapsed", "pass", "error", "aborted"]), "Only this cache result; `uncached` is every GET or HEAD that was fetched.")
+            .query("path", Values::Text, "Only URLs that contain this text.")
+            .query("agent", Values::Text, "Only agents that contain this text, in any case.")
+            .query("address", Values::Text, "Only clients with this address, or in this network.")
+            .query("country", Values::Text, "Only clients in this country; `??` for unknown.")
+            .query("since", Values::Text, "Only requests of this last period, such as `10m`.")
+            .query("by", Values::OneOf(&["site", "status", "rule", "cache", "path", "agent", "address", "country"]), "Group the requests.")
+            .query("slowest", Values::Flag, "Sort by the time to the first byte; groups by their total time.")
+            .query("limit", Values::UpTo(REQUEST_ROWS_MAX), "Maximum number of rows; 50 by default.")
+            .returns::<RecentRequests>(200, "The newest requests, or the largest groups.")
+            .errors(&[400, 404, 503]),
+    ]
+}
 
 /// The response to `GET /v1/requests`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -49,7 +80,7 @@ pub(crate) struct RecentRequests {
 }
 
 /// Queries all live edges, and responds with their combined rows.
-pub(super) async fn list(
+async fn list(
     State(app): State<Arc<App>>,
     paths: Paths,
     caller: Caller,

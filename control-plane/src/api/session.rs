@@ -12,14 +12,13 @@ use std::{
 };
 
 use axum::{
-    Json, Router,
-    extract::{ConnectInfo, DefaultBodyLimit, State},
+    Json,
+    extract::{ConnectInfo, State},
     http::{
-        HeaderMap, HeaderValue, StatusCode,
+        HeaderMap, HeaderValue, Method, StatusCode,
         header::{COOKIE, HOST, ORIGIN, RETRY_AFTER, SET_COOKIE},
     },
     response::{IntoResponse, Response},
-    routing::get,
 };
 use cluster::{membership::node::NodeId, wire::Place};
 use runtime::{
@@ -31,7 +30,11 @@ use serde::{Deserialize, Serialize};
 use settings::network::Network;
 use tracing::info;
 
-use super::{ApiError, App, extract::JsonBody};
+use super::{
+    ApiError, App,
+    extract::JsonBody,
+    route::{Route, labelled},
+};
 use crate::{
     access::{
         rights::{AccessError, Caller, Credentials, Permission, SESSION, caller},
@@ -48,11 +51,27 @@ const CSRF_HEADER: &str = "x-cdn-room";
 /// Maximum request size, in bytes: enough for a token.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
-/// Returns the routes of [`SESSION`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(SESSION, get(show).post(sign_in).delete(sign_out))
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, SESSION, show, Permission::Authenticated)
+            .id("session")
+            .summary("Returns the current token's name and permissions, and details of the control plane.")
+            .returns::<SessionStatus>(200, "The session. The token may be sent as a cookie or in a header."),
+        Route::new(Method::POST, SESSION, sign_in, Permission::Public)
+            .id("signIn")
+            .summary("For browsers: exchanges a token for the `cdn_session` cookie, which replaces the token at this \
+                 control plane. Changes made with the cookie also need the header `X-CDN-Room: 1`.")
+            .takes::<SignIn>(REQUEST_BYTES_MAX)
+            .returns::<SessionStatus>(200, "Signed in for at most a week, or until the token expires.")
+            .sets(("set-cookie", "The session cookie (`HttpOnly`)."))
+            .errors(&[400, 401, 403, 413, 415, 422, 429]),
+        Route::new(Method::DELETE, SESSION, sign_out, Permission::Public)
+            .id("signOut")
+            .summary("Signs out: ends the cookie's session.")
+            .responds(204, "The session has ended.")
+            .errors(&[403]),
+    ];
+    labelled("session", routes)
 }
 
 /// The body of `POST /v1/session`.

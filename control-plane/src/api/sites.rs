@@ -15,25 +15,25 @@ pub(crate) mod switches;
 use std::{fmt::Display, sync::Arc};
 
 use axum::{
-    Json, Router,
-    extract::{DefaultBodyLimit, Query, State, rejection::QueryRejection},
+    Json,
+    extract::{Query, State, rejection::QueryRejection},
     http::{
-        HeaderMap, HeaderName, HeaderValue, StatusCode, Uri,
+        HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri,
         header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, VARY},
     },
     response::{IntoResponse, Response},
-    routing::{get, post},
 };
 use bytes::Bytes;
 use cluster::{
     purge::{Position, Purge, Scope},
-    site::{Site, keys::KEYS},
+    site::{Site, SiteSet, keys::KEYS},
     wire::{
-        CopyVersion, NODE_HEADER, PREVIEW, PurgeWait, SITES, SITES_BYTES_MAX, SiteChangeResponse,
+        CopyVersion, NODE_HEADER, PurgeWait, SITES, SITES_BYTES_MAX, SiteChangeResponse,
         SiteHistory, SiteRollback, SitesPut, SitesPutResponse,
     },
 };
 use runtime::timer::TimeLimit;
+use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -51,9 +51,13 @@ use super::{
     error::truncated,
     extract::{FullBody, PathName, from_json, from_json_within, members},
     rollback::check_copy,
+    route::{
+        IF_ABSENT, IF_VERSION, MAC, RequestHeader, ResponseHeader, Route, VERSION, Values,
+        labelled, text,
+    },
 };
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     sites::{ChangeError, Members, Precondition, SiteEdit, SiteRejection, snapshot::Snapshot},
     store::{StoreError, json, versions::Document},
 };
@@ -65,22 +69,127 @@ pub(crate) const AUTHOR_HEADER: HeaderName = HeaderName::from_static("cdn-by");
 /// Maximum length of an author's name, in characters.
 const AUTHOR_CHARS_MAX: usize = 64;
 /// The header with the version of the whole site set. A site's version is that of the set in which it last changed.
-const SET_VERSION_HEADER: HeaderName = HeaderName::from_static("cdn-set-version");
+const SET_VERSION_HEADER: HeaderName = HeaderName::from_static(SET_VERSION.0);
+/// Timeout for a change of sites, which may validate and write all of them.
+pub(super) const CHANGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(120);
+const SET_VERSION: ResponseHeader = ("cdn-set-version", "The version of the site set.");
+const IF_CHANGED: RequestHeader = (
+    "If-None-Match",
+    Values::Text,
+    "Versions that the client already has.",
+);
+const PREVIEW_MODE: RequestHeader = (
+    "CDN-Preview",
+    Values::OneOf(&["warn", "refuse", "skip"]),
+    "What to do if the change would harm recent requests: `warn` (the default), `refuse` with 409, or `skip` the preview.",
+);
 
-/// Returns the routes of [`SITES`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    let one = format!("{SITES}/{{name}}");
-    let replace_all = post(replace_all).layer(DefaultBodyLimit::max(SITES_BYTES_MAX));
-    Router::new()
-        .route(SITES, get(list).merge(replace_all))
-        .route(&one, get(show).put(replace).delete(remove))
-        .route(&format!("{one}/history"), get(history))
-        .route(&format!("{one}/rollback"), post(roll_back))
-        .route(&format!("{one}/adopt"), post(adopt))
-        .route(&format!("{one}/check"), post(check))
-        .route(PREVIEW, post(preview::of_file))
-        .merge(switches::routes())
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+/// Returns the routes that read sites.
+pub(super) fn reading_routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, SITES, list, Permission::Read)
+            .id("sites")
+            .summary("Lists all sites, with the version of the site set.")
+            .header(IF_CHANGED)
+            .query("keys", Values::From(1), "Omit site keys that are newer than this generation. Nodes send the newest generation that they know.")
+            .query("brief", Values::Flag, "Return only names, hosts, and the author and time of the last change. The response has no ETag or MAC.")
+            .responds(200, "The sites.")
+            .with(JSON, list_schema)
+            .responds(304, "Not modified.")
+            .sets(VERSION)
+            .sets(MAC),
+        Route::new(Method::GET, format!("{SITES}/{{name}}"), show, Permission::Read)
+            .id("site")
+            .summary("Returns the current or an earlier version of a site; as TOML with `Accept: application/toml`. \
+                 Comments are not preserved.")
+            .query("version", Values::From(0), "An earlier version.")
+            .returns::<Site>(200, "The site.")
+            .with("application/toml", text)
+            .sets(VERSION)
+            .errors(&[400, 404, 503]),
+        Route::new(Method::GET, format!("{SITES}/{{name}}/history"), history, Permission::Read)
+            .id("siteHistory")
+            .summary("Lists the versions of a site, newest first.")
+            .returns::<SiteHistory>(200, "The versions.")
+            .errors(&[404, 503]),
+    ];
+    labelled("sites", routes)
+}
+
+fn list_schema(types: &mut SchemaGenerator) -> Schema {
+    json_schema!({"anyOf": [types.subschema_for::<SiteSet>(), types.subschema_for::<BriefList<'_>>()]})
+}
+
+/// Returns the routes that change sites.
+pub(super) fn changing_routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::POST, SITES, replace_all, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("putSites")
+            .summary("Creates or replaces any number of sites atomically.")
+            .query("check", Values::Flag, "Only validate the sites, and return what would change.")
+            .header(PREVIEW_MODE)
+            .takes::<SitesPut>(SITES_BYTES_MAX)
+            .returns::<SitesPutResponse>(200, "The changes that were made or, with `check`, would be made.")
+            .errors(&[400, 409, 412, 413, 422, 503]),
+        Route::new(Method::PUT, format!("{SITES}/{{name}}"), replace, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("putSite")
+            .summary("Creates or replaces a site. Edges apply it within a second. The change is rejected if it conflicts \
+                 with another site.")
+            .header(IF_VERSION)
+            .header(IF_ABSENT)
+            .header(PREVIEW_MODE)
+            .takes::<Site>(REQUEST_BYTES_MAX)
+            .takes_as("application/toml", text)
+            .returns::<SiteChangeResponse>(200, "Replaced, or unchanged.")
+            .returns::<SiteChangeResponse>(201, "Created.")
+            .sets(VERSION)
+            .sets(SET_VERSION)
+            .errors(&[400, 409, 412, 413, 415, 422, 503]),
+        Route::new(Method::DELETE, format!("{SITES}/{{name}}"), remove, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("deleteSite")
+            .summary("Deletes a site. Its history is kept for a while.")
+            .header(IF_VERSION)
+            .header(PREVIEW_MODE)
+            .returns::<SiteChangeResponse>(200, "Deleted.")
+            .sets(VERSION)
+            .sets(SET_VERSION)
+            .errors(&[400, 404, 409, 412, 503]),
+        Route::new(Method::POST, format!("{SITES}/{{name}}/rollback"), roll_back, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("rollBackSite")
+            .summary("Restores an earlier version.")
+            .header(IF_VERSION)
+            .takes::<SiteRollback>(REQUEST_BYTES_MAX)
+            .returns::<SiteChangeResponse>(200, "Restored.")
+            .sets(VERSION)
+            .sets(SET_VERSION)
+            .errors(&[400, 404, 409, 412, 413, 422, 503]),
+        Route::new(Method::POST, format!("{SITES}/{{name}}/adopt"), adopt, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("adoptSite")
+            .summary("Takes a site from a configuration file, so that the API can change it. The file's definition is \
+                 then ignored.")
+            .header(PREVIEW_MODE)
+            .returns::<SiteChangeResponse>(200, "Adopted, or not in a file.")
+            .sets(VERSION)
+            .sets(SET_VERSION)
+            .errors(&[400, 404, 409, 412, 422, 503]),
+        Route::new(Method::POST, format!("{SITES}/{{name}}/check"), check, Permission::Admin)
+            .timeout(CHANGE_TIMEOUT)
+            .id("checkSite")
+            .summary("Validates a site without changing it. Returns the differences and a plain-language description.")
+            .header(IF_VERSION)
+            .header(IF_ABSENT)
+            .header(PREVIEW_MODE)
+            .takes::<Site>(REQUEST_BYTES_MAX)
+            .takes_as("application/toml", text)
+            .returns::<SiteChangeResponse>(200, "The site would be accepted.")
+            .errors(&[400, 409, 412, 413, 415, 422, 503]),
+    ];
+    labelled("sites", routes)
 }
 
 /// Responds with all sites, their version and a MAC, or with 304 if the client has this version. A node gets only the

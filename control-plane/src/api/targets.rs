@@ -6,18 +6,29 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use axum::{
     Json,
     extract::State,
-    http::{HeaderMap, StatusCode, header},
+    http::{HeaderMap, Method, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
 use cluster::{
     membership::node::{NodeId, NodeInfo, Role},
     wire::METRICS,
 };
+use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 use settings::host::{strip_brackets, without_port};
 
-use super::{ApiError, App, error::truncated, extract::PathName, nodes::statuses};
-use crate::{access::rights::TARGETS, metrics::CONTENT_TYPE, nodes::edge_client::query::EdgeQuery};
+use super::{
+    ApiError, App,
+    error::truncated,
+    extract::PathName,
+    nodes::statuses,
+    route::{JSON, Route, any_object, labelled, text},
+};
+use crate::{
+    access::rights::{Permission, TARGETS},
+    metrics::CONTENT_TYPE,
+    nodes::edge_client::query::EdgeQuery,
+};
 
 /// The default port of an edge's admin listener. Earlier versions do not announce theirs.
 const ADMIN_PORT: u16 = 9090;
@@ -28,9 +39,32 @@ const METRICS_QUERY: EdgeQuery<'_> = EdgeQuery {
     bytes_max: 32 << 20,
 };
 
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, TARGETS, list, Permission::Read)
+            .id("targets")
+            .summary("Lists where the metrics of each edge are, for Prometheus's HTTP service discovery. Requests from \
+                 the control plane's machine never need a token.")
+            .responds(200, "The targets.")
+            .with(JSON, list_schema),
+        Route::new(Method::GET, format!("{TARGETS}/{{name}}"), metrics, Permission::Usage)
+            .id("targetMetrics")
+            .summary("Returns the metrics of an edge. Requests from the control plane's machine never need a token.")
+            .responds(200, "The metrics, in Prometheus's text format.")
+            .with("text/plain", text)
+            .responds(502, "The edge does not respond.")
+            .errors(&[404]),
+    ];
+    labelled("nodes", routes)
+}
+
+fn list_schema(types: &mut SchemaGenerator) -> Schema {
+    json_schema!({"type": "array", "items": any_object(types)})
+}
+
 /// Responds with the edges in the format of Prometheus's HTTP service discovery. A dead edge is listed until it is
 /// forgotten, so that it raises an alert.
-pub(super) async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Json<Vec<Value>> {
+async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Json<Vec<Value>> {
     let topology = app.topology();
     let own_address = headers
         .get(header::HOST)
@@ -80,7 +114,7 @@ fn is_loopback(address: &str) -> bool {
             .is_ok_and(|ip| ip.is_loopback())
 }
 
-pub(super) async fn metrics(
+async fn metrics(
     State(app): State<Arc<App>>,
     PathName(name): PathName,
 ) -> Result<Response, ApiError> {

@@ -3,33 +3,55 @@
 use std::sync::Arc;
 
 use axum::{
-    Json, Router,
-    extract::{DefaultBodyLimit, State},
-    http::StatusCode,
+    Json,
+    extract::State,
+    http::{Method, StatusCode},
     response::{IntoResponse, Response},
-    routing::{delete, get, post},
 };
 
 use super::{
     ApiError, App,
     extract::{FullBody, JsonBody, PathName, from_json},
     location,
+    route::{CREATED, Route, labelled},
 };
 use crate::access::{
-    rights::{Caller, TOKENS},
+    rights::{Caller, Permission, TOKENS},
     tokens::{GRACE_DEFAULT, NewToken, TokenList, TokenRequest, TokenRotation, TokenStatus},
 };
 
 /// Maximum request size, in bytes: enough for a name and the maximum number of site names.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the routes of [`TOKENS`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(TOKENS, get(list).post(create))
-        .route(&format!("{TOKENS}/{{id}}"), delete(revoke))
-        .route(&format!("{TOKENS}/{{id}}/rotate"), post(rotate))
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, TOKENS, list, Permission::Admin)
+            .id("tokens")
+            .summary("Lists all tokens, without their secrets.")
+            .returns::<TokenList>(200, "The tokens, oldest first.")
+            .errors(&[503]),
+        Route::new(Method::POST, TOKENS, create, Permission::Admin)
+            .id("makeToken")
+            .summary("Creates a token. The first token must have the `admin` role and no expiry, and must be created from \
+                 the control plane's machine.")
+            .takes::<TokenRequest>(REQUEST_BYTES_MAX)
+            .returns::<NewToken>(201, "Created. No other response contains the token.")
+            .sets(CREATED)
+            .errors(&[400, 409, 413, 415, 422, 503]),
+        Route::new(Method::DELETE, format!("{TOKENS}/{{id}}"), revoke, Permission::Admin)
+            .id("revokeToken")
+            .summary("Revokes a token immediately.")
+            .returns::<TokenStatus>(200, "The revoked token.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::POST, format!("{TOKENS}/{{id}}/rotate"), rotate, Permission::Admin)
+            .id("rotateToken")
+            .summary("Rotates a token's secret.")
+            .takes::<TokenRotation>(REQUEST_BYTES_MAX)
+            .or_no_body()
+            .returns::<NewToken>(200, "Rotated. No other response contains the new token.")
+            .errors(&[400, 404, 409, 413, 503]),
+    ];
+    labelled("tokens", routes)
 }
 
 async fn list(State(app): State<Arc<App>>) -> Result<Json<TokenList>, ApiError> {

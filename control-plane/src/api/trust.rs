@@ -9,11 +9,10 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{
-    Json, Router,
+    Json,
     extract::State,
-    http::{HeaderMap, StatusCode, Uri},
+    http::{HeaderMap, Method, StatusCode, Uri},
     response::Response,
-    routing::{get, post},
 };
 use cluster::{
     membership::node::{NodeId, Role},
@@ -23,14 +22,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiError, App, error::truncated, extract::PathName, nodes::wait_for_gossip, paths::Paths,
+    ApiError, App,
+    error::truncated,
+    extract::PathName,
+    nodes::wait_for_gossip,
+    paths::Paths,
     rollback::check_copy,
+    route::{MAC, NODE_ID, Route},
 };
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     journal::Entry,
-    store::StoreError,
-    store::versions::Document,
+    store::{StoreError, versions::Document},
     trust::{change::RotationStatus, rotation::RotationError},
 };
 
@@ -61,14 +64,47 @@ pub(crate) struct ForgottenEdge {
     pub node: NodeId,
 }
 
-/// Returns the routes for trust and secret rotation.
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(TRUST, get(list))
-        .route(&format!("{NODES}/{{id}}/revoke"), post(revoke))
-        .route(&format!("{NODES}/{{id}}/readmit"), post(readmit))
-        .route(&format!("{NODES}/{{id}}/forget"), post(forget))
-        .route(ROTATE, get(status).post(rotate))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, TRUST, list, Permission::Read)
+            .label("trust")
+            .id("trust")
+            .summary("Lists revoked nodes, quarantined nodes, and control planes.")
+            .returns::<Trust>(200, "The trust list, which all nodes apply.")
+            .sets(MAC),
+        Route::new(Method::POST, format!("{NODES}/{{id}}/revoke"), revoke, Permission::Admin)
+            .label("nodes")
+            .id("revoke")
+            .summary("Revokes a node: all other nodes stop communicating with it, and then get a new cluster secret.")
+            .segment("id", NODE_ID)
+            .returns::<TrustOutcome>(200, "The node is revoked.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::POST, format!("{NODES}/{{id}}/readmit"), readmit, Permission::Admin)
+            .label("nodes")
+            .id("readmit")
+            .summary("Readmits a revoked or quarantined node.")
+            .segment("id", NODE_ID)
+            .returns::<TrustOutcome>(200, "The node is trusted again.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::POST, format!("{NODES}/{{id}}/forget"), forget, Permission::Admin)
+            .label("nodes")
+            .id("forgetEdge")
+            .summary("Forgets an edge that is gone permanently.")
+            .segment("id", NODE_ID)
+            .returns::<ForgottenEdge>(200, "The edge is no longer listed, and purges no longer wait for it.")
+            .errors(&[404, 409, 503]),
+        Route::new(Method::GET, ROTATE, status, Permission::Read)
+            .label("trust")
+            .id("secretStatus")
+            .summary("Returns the status of the last rotation of the cluster secret.")
+            .returns::<RotationStatus>(200, "The rotation status."),
+        Route::new(Method::POST, ROTATE, rotate, Permission::Admin)
+            .label("trust")
+            .id("rotateSecret")
+            .summary("Starts a rotation of the cluster secret on all running nodes.")
+            .returns::<RotationStatus>(202, "The rotation has started. GET returns its status.")
+            .errors(&[409, 503]),
+    ]
 }
 
 async fn list(

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use axum::{
-    Json, Router,
+    Json,
     extract::State,
-    http::StatusCode,
+    http::{Method, StatusCode},
     response::{IntoResponse, Response},
-    routing::{delete, get},
 };
 use cluster::{
     crypto::tunnel::{TunnelSecret, TunnelToken},
@@ -24,9 +23,10 @@ use super::{
     extract::{JsonBody, PathName},
     location,
     recovery::check_recovered,
+    route::{BODY_BYTES_DEFAULT, CREATED, Route, labelled},
     trust::check_trusted,
 };
-use crate::access::rights::Caller;
+use crate::access::rights::{Caller, Permission};
 
 /// The API path for tunnels.
 pub(crate) const TUNNELS: &str = "/v1/tunnels";
@@ -62,11 +62,31 @@ pub(crate) struct TunnelList {
     pub tunnels: Vec<TunnelStatus>,
 }
 
-/// Returns the routes of [`TUNNELS`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(TUNNELS, get(list).post(create))
-        .route(&format!("{TUNNELS}/{{name}}"), delete(remove))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, TUNNELS, list, Permission::Read)
+            .id("tunnels")
+            .summary("Lists the tunnels, and the edges that their connectors have reached.")
+            .returns::<TunnelList>(200, "The tunnels, oldest first."),
+        Route::new(Method::POST, TUNNELS, create, Permission::Admin)
+            .id("createTunnel")
+            .summary("Creates a tunnel.")
+            .takes::<TunnelRequest>(BODY_BYTES_DEFAULT)
+            .returns::<TunnelStatus>(201, "Created. No other response contains the token.")
+            .sets(CREATED)
+            .errors(&[400, 409, 413, 415, 422, 503]),
+        Route::new(
+            Method::DELETE,
+            format!("{TUNNELS}/{{name}}"),
+            remove,
+            Permission::Admin,
+        )
+        .id("deleteTunnel")
+        .summary("Deletes a tunnel, and disconnects its connectors.")
+        .returns::<TunnelStatus>(200, "The deleted tunnel.")
+        .errors(&[404, 503]),
+    ];
+    labelled("tunnels", routes)
 }
 
 fn status(app: &App, tunnel: &Tunnel) -> TunnelStatus {

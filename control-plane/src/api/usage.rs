@@ -5,27 +5,32 @@ mod csv;
 use std::{mem, net::IpAddr, sync::Arc};
 
 use axum::{
-    Json, Router,
+    Json,
     body::Bytes,
-    extract::{DefaultBodyLimit, State},
+    extract::State,
     http::{
-        HeaderMap, StatusCode, Uri,
+        HeaderMap, Method, StatusCode, Uri,
         header::{ACCEPT, CONTENT_DISPOSITION, CONTENT_TYPE},
     },
     response::{IntoResponse, Response},
-    routing::{get, post},
 };
 use cluster::{
     membership::node::NodeId,
     wire::{
-        SHARES_MAX, SUMMARIES, SUMMARIES_BYTES_MAX, Share, Summaries, TOP, TopResponse, USAGE,
-        UsageResponse, top_k::TopNames,
+        SHARES_MAX, SUMMARIES, SUMMARIES_BYTES_MAX, Share, Summaries, SummariesAck, TOP,
+        TopResponse, USAGE, UsageResponse, top_k::TopNames,
     },
 };
 
-use super::{ApiError, App, blocking, error::truncated, extract::Pairs, paths::Paths};
+use super::{
+    ApiError, App, blocking,
+    error::truncated,
+    extract::Pairs,
+    paths::Paths,
+    route::{JSON, MAC, NODE_ID, Route, Values, any_object, text},
+};
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     nodes::topology::geolocation::Geolocator,
     store::json,
     usage::{
@@ -40,13 +45,42 @@ const TOP_MINUTES: u32 = 60;
 const TOP_MINUTES_MAX: u32 = 366 * DAY;
 const CSV: &str = "text/csv";
 
-/// Returns the routes for traffic summaries and reports.
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(SUMMARIES, post(receive))
-        .route(USAGE, get(usage))
-        .route(TOP, get(top))
-        .layer(DefaultBodyLimit::max(SUMMARIES_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, USAGE, usage, Permission::Usage)
+            .label("usage")
+            .id("usage")
+            .summary("Returns traffic by day, hour or minute, by site, and by edge. Days and months are in UTC.")
+            .query("site", Values::Text, "The site; all sites by default. An empty value selects requests for hosts without a site.")
+            .query("node", NODE_ID, "The edge. Cannot be combined with `site`.")
+            .query("month", Values::Matching("^[0-9]{4}-[0-9]{2}$"), "The month. Defaults to the current month, or to the last day with `by=minute`.")
+            .query("from", Values::Text, "The start of the period, instead of `month`: a date such as 2026-12-18, or Unix milliseconds.")
+            .query("to", Values::Text, "The end of the period; now by default.")
+            .query("by", Values::OneOf(&["day", "hour", "minute", "site", "node"]), "The granularity: minutes (of the last day), hours (of the last month), or days. For CSV it selects \
+                 the rows, which can also be sites (`site`) or edges (`node`).")
+            .query("format", Values::OneOf(&["json", "csv"]), "The response format. `Accept: text/csv` also selects CSV.")
+            .returns::<UsageResponse>(200, "The traffic.")
+            .with("text/csv", text)
+            .errors(&[400, 404, 500]),
+        Route::new(Method::GET, TOP, top, Permission::Usage)
+            .label("usage")
+            .id("top")
+            .summary("Returns the top URLs, referrers, countries and errors, and the traffic of the last minute.")
+            .query("site", Values::Text, "The site; all sites by default. An empty value selects requests for hosts without a site.")
+            .query("node", NODE_ID, "The edge. Cannot be combined with `site`.")
+            .query("minutes", Values::UpTo(TOP_MINUTES_MAX as usize), "The number of minutes that the lists cover; 60 by default.")
+            .returns::<TopResponse>(200, "The lists and the traffic.")
+            .errors(&[400, 404, 500]),
+        Route::new(Method::POST, SUMMARIES, receive, Permission::Node)
+            .label("summaries")
+            .id("summaries")
+            .summary("For edges: reports traffic, every few seconds.")
+            .takes_as(JSON, any_object)
+            .body_max(SUMMARIES_BYTES_MAX)
+            .returns::<SummariesAck>(200, "The last summary received, and the last one stored on disk.")
+            .sets(MAC)
+            .errors(&[400, 413]),
+    ]
 }
 
 async fn receive(

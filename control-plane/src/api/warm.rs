@@ -4,11 +4,10 @@
 use std::{collections::HashSet, sync::Arc};
 
 use axum::{
-    Json, Router,
-    extract::{DefaultBodyLimit, State},
-    http::{HeaderValue, StatusCode, header::RETRY_AFTER},
+    Json,
+    extract::State,
+    http::{HeaderValue, Method, StatusCode, header::RETRY_AFTER},
     response::{IntoResponse, Response},
-    routing::get,
 };
 use cluster::{
     membership::node::{NodeId, Role},
@@ -24,8 +23,9 @@ use super::{
     extract::{JsonBody, PathName},
     location,
     paths::Paths,
+    route::{CREATED, Route, labelled},
 };
-use crate::{sites::snapshot::Snapshot, warm::JobError};
+use crate::{access::rights::Permission, sites::snapshot::Snapshot, warm::JobError};
 
 /// Maximum number of URLs per job; a longer list must be split into several jobs.
 pub(crate) const URLS_MAX: usize = 100_000;
@@ -34,12 +34,41 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
 /// `Retry-After` when too many jobs are running, in seconds.
 const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("30");
 
-/// Returns the routes of [`WARM`].
-pub(super) fn routes() -> Router<Arc<App>> {
-    Router::new()
-        .route(WARM, get(list).post(create))
-        .route(&format!("{WARM}/{{id}}"), get(show).delete(cancel))
-        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+pub(super) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(Method::GET, WARM, list, Permission::Read)
+            .id("warmJobs")
+            .summary("Lists the warming jobs, newest first, without their failed URLs.")
+            .returns::<WarmList>(200, "The jobs."),
+        Route::new(Method::POST, WARM, create, Permission::Admin)
+            .id("warm")
+            .summary("Starts a warming job, in which edges prefetch URLs.")
+            .takes::<WarmRequest>(REQUEST_BYTES_MAX)
+            .returns::<WarmStatus>(202, "Accepted.")
+            .sets(CREATED)
+            .errors(&[400, 413, 415, 422, 429, 500, 503]),
+        Route::new(
+            Method::GET,
+            format!("{WARM}/{{id}}"),
+            show,
+            Permission::Read,
+        )
+        .id("warmJob")
+        .summary("Returns the progress of a warming job.")
+        .returns::<WarmStatus>(200, "The job.")
+        .errors(&[404]),
+        Route::new(
+            Method::DELETE,
+            format!("{WARM}/{{id}}"),
+            cancel,
+            Permission::Admin,
+        )
+        .id("cancelWarmJob")
+        .summary("Cancels a warming job.")
+        .returns::<WarmStatus>(200, "The job's final state.")
+        .errors(&[404, 500]),
+    ];
+    labelled("warm", routes)
 }
 
 async fn create(

@@ -1,12 +1,14 @@
 //! The control room (web UI): serves the files in `web`, which are embedded in the binary, at `/`. They are the
 //! same for everybody; their data comes from the API, with the rights of the signed-in user.
 
-use std::{collections::BTreeMap, io::Write as _};
+use std::{collections::BTreeMap, io::Write as _, sync::Arc};
 
 use axum::{
+    Extension,
     body::Body,
+    extract::Request,
     http::{
-        HeaderMap, HeaderValue, StatusCode,
+        HeaderMap, HeaderValue, Method, StatusCode,
         header::{
             ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY,
             CONTENT_TYPE, ETAG, IF_NONE_MATCH, REFERRER_POLICY, VARY,
@@ -17,7 +19,12 @@ use axum::{
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 
-use super::extract::members;
+use super::{
+    ApiError,
+    extract::members,
+    route::{Route, text},
+};
+use crate::access::rights::Permission;
 
 /// The path and content of each file. `build.rs` generates the list.
 const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/room.rs"));
@@ -28,6 +35,32 @@ const INDEX: &str = "/index.html";
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'; trusted-types 'none'; \
                       frame-ancestors 'none'";
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, "/", file, Permission::Public)
+            .label("room")
+            .id("controlRoom")
+            .summary(
+                "Returns the control room, a web UI. Its other files are in the same directory.",
+            )
+            .responds(200, "The page.")
+            .with("text/html", text)
+            .responds(304, "Not modified.")
+            .sets(("etag", "The hash of the file.")),
+    ]
+}
+
+/// Responds with a file of the control room.
+pub(super) async fn file(
+    Extension(files): Extension<Arc<WebFiles>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    let file = is_read.then(|| files.response(request.uri().path(), request.headers()));
+    file.flatten()
+        .ok_or_else(|| ApiError::not_found("no such resource"))
+}
 
 /// The files, ready to be sent.
 #[derive(Debug)]
@@ -60,7 +93,7 @@ impl WebFiles {
     }
 
     /// Builds the response for the file at `path`, in an encoding that the client accepts; `None` if there is no file.
-    pub(super) fn response(&self, path: &str, headers: &HeaderMap) -> Option<Response> {
+    fn response(&self, path: &str, headers: &HeaderMap) -> Option<Response> {
         let path = if path == "/" { INDEX } else { path };
         let file = self.0.get(path)?;
         let gzipped = file.gzipped.clone().filter(|_| accepts_gzip(headers));

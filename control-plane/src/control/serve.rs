@@ -12,8 +12,8 @@ use axum::{
     Router,
     body::Body,
     extract::ConnectInfo,
-    http::{HeaderValue, Request, StatusCode, Version, header},
-    response::{IntoResponse, Response},
+    http::{HeaderValue, Request, Version, header},
+    response::Response,
 };
 use bytes::BytesMut;
 use cluster::{
@@ -36,10 +36,7 @@ use tower::ServiceExt;
 use tracing::{debug, info, warn};
 
 pub(crate) use self::limiter::ClientLimiter;
-use crate::api::{
-    ApiError,
-    connection::{LongLivedFlag, OverLink},
-};
+use crate::api::connection::{LongLivedFlag, OverLink};
 
 /// Timeout for reading request headers, and idle timeout between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -285,17 +282,13 @@ async fn connection(
     }
 }
 
-/// Routes a request. Responds with 503 if the handler takes too long. The connection closes if the request `is_last`.
+/// Routes a request. The connection closes if the request `is_last`.
 async fn respond(
     router: Router,
     request: Request<Incoming>,
     is_last: bool,
 ) -> Result<Response, Infallible> {
-    let limit = crate::api::response_timeout(request.method(), request.uri().path());
-    let response = timeout(limit, router.oneshot(request.map(Body::new))).await;
-    let mut response = response.unwrap_or_else(|_| {
-        Ok(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "timed out").into_response())
-    })?;
+    let mut response = router.oneshot(request.map(Body::new)).await?;
     if is_last {
         let close = HeaderValue::from_static("close");
         response

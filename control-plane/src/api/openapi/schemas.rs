@@ -4,38 +4,13 @@
 //! Doc comments become descriptions. A type is listed under its name, or under that of `#[schemars(rename)]`, unless it
 //! has `#[schemars(inline)]`. Generated clients depend on these names.
 
-use cluster::{
-    site::{
-        Site, SiteSet,
-        switches::{Maintenance, Switches},
-    },
-    wire,
-};
+use cluster::site::Site;
 use schemars::{
     JsonSchema, Schema, SchemaGenerator,
     generate::{Contract, SchemaSettings},
     transform::{RecursiveTransform, Transform as _},
 };
 use serde_json::{Map, Value, json};
-
-use crate::{
-    access::tokens,
-    api::{
-        dns, explain, invitations, nodes, origins, session,
-        sites::{brief, preview, switches},
-        trust::TrustOutcome,
-        tunnels,
-    },
-    doctor, journal,
-    trust::{change::RotationStatus, invitations::InvitationRequest},
-};
-
-/// Returns the schemas by name. A type that occurs in both requests and responses is described as in a request.
-pub(super) fn derived() -> Map<String, Value> {
-    let mut schemas = responses().take_definitions(true);
-    schemas.extend(requests().take_definitions(true));
-    schemas
-}
 
 /// A file for `control-plane sites apply`.
 #[derive(Debug, JsonSchema)]
@@ -61,75 +36,8 @@ fn remove_table_default(schema: &mut Schema) {
     }
 }
 
-/// Collects the request bodies, and the types that they contain.
-fn requests() -> SchemaGenerator {
-    let mut types = generator(Contract::Deserialize);
-    types.subschema_for::<InvitationRequest>();
-    types.subschema_for::<Maintenance>();
-    types.subschema_for::<crate::api::recovery::RecoveryRequest>();
-    types.subschema_for::<cluster::crypto::secret::NewSecret>();
-    types.subschema_for::<preview::FileDraft>();
-    types.subschema_for::<session::SignIn>();
-    types.subschema_for::<switches::DevelopRequest>();
-    types.subschema_for::<tokens::TokenRequest>();
-    types.subschema_for::<tokens::TokenRotation>();
-    types.subschema_for::<tunnels::TunnelRequest>();
-    types.subschema_for::<wire::Admission>();
-    types.subschema_for::<wire::CertificatePut>();
-    types.subschema_for::<wire::PurgeRequest>();
-    types.subschema_for::<wire::SiteRollback>();
-    types.subschema_for::<wire::SitesPut>();
-    types.subschema_for::<wire::WarmRequest>();
-    types
-}
-
-/// Collects the response bodies, and the types that they contain.
-fn responses() -> SchemaGenerator {
-    let mut types = generator(Contract::Serialize);
-    types.subschema_for::<RotationStatus>();
-    types.subschema_for::<SiteSet>();
-    types.subschema_for::<Switches>();
-    types.subschema_for::<TrustOutcome>();
-    types.subschema_for::<crate::api::recovery::Recovery>();
-    types.subschema_for::<crate::api::recovery::ImportedSecret>();
-    types.subschema_for::<crate::api::trust::ForgottenEdge>();
-    types.subschema_for::<crate::store::backup::Backup>();
-    types.subschema_for::<brief::BriefList<'_>>();
-    types.subschema_for::<dns::DnsStatus>();
-    types.subschema_for::<doctor::Report>();
-    types.subschema_for::<steering::table::report::SteeringExplanation>();
-    types.subschema_for::<explain::Explanation>();
-    types.subschema_for::<invitations::InvitationList>();
-    types.subschema_for::<invitations::NewInvitation>();
-    types.subschema_for::<journal::Entry>();
-    types.subschema_for::<nodes::Nodes>();
-    types.subschema_for::<origins::OriginStatus>();
-    types.subschema_for::<preview::Previews>();
-    types.subschema_for::<crate::api::requests::RecentRequests>();
-    types.subschema_for::<session::SessionStatus>();
-    types.subschema_for::<tokens::NewToken>();
-    types.subschema_for::<tokens::TokenList>();
-    types.subschema_for::<tunnels::TunnelList>();
-    types.subschema_for::<wire::AdmissionResponse>();
-    types.subschema_for::<wire::CertificatePutResponse>();
-    types.subschema_for::<wire::CertificatesResponse>();
-    types.subschema_for::<wire::DrainResponse>();
-    types.subschema_for::<wire::EdgesResponse>();
-    types.subschema_for::<wire::ErrorResponse>();
-    types.subschema_for::<wire::PeersResponse>();
-    types.subschema_for::<wire::PurgePage>();
-    types.subschema_for::<wire::PurgeStatus>();
-    types.subschema_for::<wire::SiteHistory>();
-    types.subschema_for::<wire::SitesPutResponse>();
-    types.subschema_for::<wire::SummariesAck>();
-    types.subschema_for::<wire::TopResponse>();
-    types.subschema_for::<wire::Trust>();
-    types.subschema_for::<wire::UsageResponse>();
-    types.subschema_for::<wire::WarmList>();
-    types
-}
-
-fn generator(contract: Contract) -> SchemaGenerator {
+/// Creates a generator for the request bodies or the response bodies of the OpenAPI document.
+pub(super) fn generator(contract: Contract) -> SchemaGenerator {
     let mut settings = SchemaSettings::draft2020_12();
     settings.definitions_path = "/components/schemas".into();
     settings.contract = contract;

@@ -1,40 +1,110 @@
 //! Purge requests in the formats of Fastly and Varnish, at the same paths as in those products.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
-    body::{self, Body},
+    body,
     extract::{FromRequestParts as _, Request, State},
     http::{
-        HeaderValue, StatusCode, Version,
+        HeaderValue, Method, StatusCode, Version,
         header::{CONTENT_TYPE, HOST},
     },
-    middleware::Next,
     response::{IntoResponse, Response},
 };
-use cluster::purge_dialects::{TranslateError, is_purge, translate};
+use cluster::purge_dialects::{TranslateError, translate};
 use futures_util::future::join_all;
 use http_body_util::LengthLimitError;
+use schemars::{Schema, SchemaGenerator, json_schema};
+use serde_json::json;
 
 use super::{App, REQUEST_BYTES_MAX, perform, too_large};
-use crate::{access::rights::Caller, api::ApiError};
+use crate::{
+    access::rights::{Caller, Permission},
+    api::{
+        ApiError,
+        route::{JSON, RequestHeader, Route, Values, labelled},
+    },
+};
 
-/// Handles purge requests in Fastly or Varnish format, and passes all other requests on.
-pub(in crate::api) async fn handle_vendor_purge(
-    State(app): State<Arc<App>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if !is_purge(request.method().as_str(), request.uri().path()) {
-        return next.run(request).await;
-    }
-    match handle(&app, request).await {
-        Ok(response) => response,
-        Err(error) => error.into_response(),
-    }
+const SOFT: RequestHeader = (
+    "Fastly-Soft-Purge",
+    Values::Text,
+    "`1`: only mark the objects as stale.",
+);
+const TAGS: RequestHeader = ("Surrogate-Key", Values::Text, "Tags, separated by spaces.");
+const ERRORS: &[u16] = &[400, 404, 413, 422, 501, 503];
+
+/// Returns the routes of Fastly's API, in which a site's name takes the place of the service ID.
+pub(in crate::api) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(
+            Method::POST,
+            "/service/{site}/purge/{key}",
+            handle,
+            Permission::Purge,
+        )
+        .id("fastlyPurgeKey")
+        .summary("Fastly-compatible: purges a surrogate key.")
+        .header(SOFT)
+        .responds(200, "Accepted.")
+        .with(JSON, purged_schema)
+        .errors(ERRORS),
+        Route::new(
+            Method::POST,
+            "/service/{site}/purge",
+            handle,
+            Permission::Purge,
+        )
+        .id("fastlyPurgeKeys")
+        .summary("Fastly-compatible: purges the surrogate keys in a header or in the body.")
+        .header(TAGS)
+        .header(SOFT)
+        .takes_as(JSON, keys_schema)
+        .or_no_body()
+        .returns::<BTreeMap<String, String>>(200, "A purge ID for each key.")
+        .errors(ERRORS),
+        Route::new(
+            Method::POST,
+            "/service/{site}/purge_all",
+            handle,
+            Permission::Purge,
+        )
+        .id("fastlyPurgeAll")
+        .summary("Fastly-compatible: purges a whole site.")
+        .responds(200, "Accepted.")
+        .with(JSON, purged_schema)
+        .errors(ERRORS),
+    ];
+    labelled("purges", routes)
 }
 
-async fn handle(app: &App, request: Request<Body>) -> Result<Response, ApiError> {
+fn purged_schema(types: &mut SchemaGenerator) -> Schema {
+    let purged = json!({
+        "type": "object",
+        "required": ["status", "id"],
+        "properties": {"status": {"type": "string", "enum": ["ok"]}, "id": {"type": "string"}},
+        "additionalProperties": false,
+    });
+    types
+        .definitions_mut()
+        .insert("FastlyPurged".into(), purged);
+    json_schema!({"$ref": "#/components/schemas/FastlyPurged"})
+}
+
+fn keys_schema(types: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "object",
+        "required": ["surrogate_keys"],
+        "properties": {"surrogate_keys": types.subschema_for::<Vec<String>>()},
+        "additionalProperties": false,
+    })
+}
+
+/// Handles a request for which `is_purge` is true.
+pub(in crate::api) async fn handle(
+    State(app): State<Arc<App>>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let caller = Caller::from_request_parts(&mut parts, &()).await?;
     let body = body::to_bytes(body, REQUEST_BYTES_MAX)
@@ -65,7 +135,7 @@ async fn handle(app: &App, request: Request<Body>) -> Result<Response, ApiError>
     };
     let mut performing = Vec::with_capacity(purges.len());
     for purge in purges {
-        performing.push(perform(app, purge, &caller, None));
+        performing.push(perform(&app, purge, &caller, None));
     }
     // Each site is purged even if another one fails. The response is a success only if all have succeeded.
     let performed = join_all(performing).await.into_iter();

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{
     Json,
     extract::State,
-    http::{HeaderMap, HeaderName, StatusCode},
+    http::{HeaderMap, HeaderName, Method, StatusCode},
 };
 use cluster::{
     membership::node::NodeId,
@@ -24,9 +24,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tracing::info;
 
-use super::{body::parse_sites, cluster_members};
+use super::{REQUEST_BYTES_MAX, body::parse_sites, cluster_members};
 use crate::{
-    api::{ApiError, App, blocking, complexity::BATCH_VALUES_MAX, extract::JsonBody},
+    access::rights::Permission,
+    api::{ApiError, App, blocking, complexity::BATCH_VALUES_MAX, extract::JsonBody, route::Route},
     nodes::edge_client::query::EdgeQuery,
     sites::{SiteRejection, change::ConditionalEdit},
     store::json,
@@ -43,6 +44,18 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const MAJORITY_MIN: u64 = 10;
 /// The first generation of site keys whose edges try only cached URLs. Older edges must try none.
 const SAFE_TRIALS_SINCE: u32 = 15;
+
+pub(in crate::api) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::POST, PREVIEW, of_file, Permission::Admin)
+            .label("sites")
+            .id("previewFile")
+            .summary("Tries the sites of a control plane's configuration file on recent requests. Nothing is changed.")
+            .takes::<FileDraft>(REQUEST_BYTES_MAX)
+            .returns::<Previews>(200, "The effects on each site that differs.")
+            .errors(&[400, 413, 415, 422]),
+    ]
+}
 
 /// The body of `POST /v1/preview`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -65,7 +78,7 @@ pub(crate) struct Previews {
 }
 
 /// Previews the sites of a configuration file.
-pub(super) async fn of_file(
+async fn of_file(
     State(app): State<Arc<App>>,
     JsonBody(file): JsonBody<FileDraft<Map<String, Value>>, BATCH_VALUES_MAX>,
 ) -> Result<Json<Previews>, ApiError> {

@@ -6,10 +6,9 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{
-    Json, Router,
+    Json,
     extract::State,
-    http::{HeaderMap, StatusCode},
-    routing::{get, put},
+    http::{HeaderMap, Method, StatusCode},
 };
 use cluster::{
     object::key::Key,
@@ -22,13 +21,16 @@ use settings::quantity::Span;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{author, cluster_members, purge_all, wait_for_edges};
+use super::{
+    CHANGE_TIMEOUT, REQUEST_BYTES_MAX, author, cluster_members, purge_all, wait_for_edges,
+};
 use crate::{
-    access::rights::Caller,
+    access::rights::{Caller, Permission},
     api::{
         ApiError, App,
         error::truncated,
         extract::{JsonBody, PathName},
+        route::{Route, labelled},
     },
     sites::{Members, SiteRejection},
 };
@@ -50,18 +52,66 @@ pub(in crate::api) struct DevelopRequest {
     duration: Option<Span>,
 }
 
-pub(super) fn routes() -> Router<Arc<App>> {
-    let path = |last: &str| format!("{SITES}/{{name}}/{last}");
-    Router::new()
-        .route(&path("switches"), get(show))
-        .route(
-            &path("maintenance"),
-            put(start_maintenance).delete(end_maintenance),
+pub(in crate::api) fn routes() -> Vec<Route> {
+    let routes = [
+        Route::new(
+            Method::GET,
+            format!("{SITES}/{{name}}/switches"),
+            show,
+            Permission::Read,
         )
-        .route(
-            &path("develop"),
-            put(start_development).delete(end_development),
+        .id("siteSwitches")
+        .summary("Shows whether a site is in maintenance or development mode.")
+        .returns::<Switches>(200, "The switches of the site.")
+        .errors(&[404]),
+        Route::new(
+            Method::PUT,
+            format!("{SITES}/{{name}}/maintenance"),
+            start_maintenance,
+            Permission::Admin,
         )
+        .timeout(CHANGE_TIMEOUT)
+        .id("startMaintenance")
+        .summary("Makes edges respond with 503, except to the listed networks.")
+        .takes::<Maintenance>(REQUEST_BYTES_MAX)
+        .returns::<Switches>(200, "The switches of the site.")
+        .errors(&[400, 404, 409, 413, 415, 422, 503]),
+        Route::new(
+            Method::DELETE,
+            format!("{SITES}/{{name}}/maintenance"),
+            end_maintenance,
+            Permission::Admin,
+        )
+        .timeout(CHANGE_TIMEOUT)
+        .id("endMaintenance")
+        .summary("Ends maintenance mode.")
+        .returns::<Switches>(200, "The switches of the site.")
+        .errors(&[404, 503]),
+        Route::new(
+            Method::PUT,
+            format!("{SITES}/{{name}}/develop"),
+            start_development,
+            Permission::Admin,
+        )
+        .timeout(CHANGE_TIMEOUT)
+        .id("startDevelopment")
+        .summary("Makes edges bypass the cache for a while. The site is purged afterwards.")
+        .takes::<DevelopRequest>(REQUEST_BYTES_MAX)
+        .returns::<Switches>(200, "The switches of the site.")
+        .errors(&[400, 404, 409, 413, 415, 422, 503]),
+        Route::new(
+            Method::DELETE,
+            format!("{SITES}/{{name}}/develop"),
+            end_development,
+            Permission::Admin,
+        )
+        .timeout(CHANGE_TIMEOUT)
+        .id("endDevelopment")
+        .summary("Purges the site and ends development mode, if it is on.")
+        .returns::<Switches>(200, "The switches of the site.")
+        .errors(&[404, 503]),
+    ];
+    labelled("sites", routes)
 }
 
 async fn show(
