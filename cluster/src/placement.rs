@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use crate::{
     membership::{
-        node::{NodeInfo, SITE_KEYS, UNREACHABLE_MS},
+        node::{NodeInfo, UNREACHABLE_MS},
         view::ClusterView,
     },
     object::key::{Key, mix},
@@ -37,28 +37,25 @@ const UPLINK_PERCENT_MIN: u64 = 40;
 /// Capacity assumed for a node that publishes none: the default cache size of an edge.
 const CAPACITY_DEFAULT: u64 = 10 << 30;
 
-impl ClusterView {
-    /// Returns the nodes that know the [required keys](Site::required_key) of `site`. Only they can be its shields or
-    /// relays. Edges without traffic allowance are left out while another edge reaches the origin.
-    pub fn nodes_for<'a>(&'a self, site: &Site) -> impl Iterator<Item = &'a NodeInfo> + use<'a> {
-        let nodes = || self.nodes().map(|node| &**node);
-        let oldest = nodes()
-            .map(|node| node.site_keys)
-            .min()
-            .unwrap_or(SITE_KEYS);
-        let needed = (oldest..SITE_KEYS).find(|known| site.required_key(*known).is_none());
-        let needed = needed.unwrap_or(SITE_KEYS);
-        let knowing = move || nodes().filter(move |node| node.site_keys >= needed);
-        let spares_spent = knowing().any(|node| node.steering.is_spent) && {
-            let label = origin_label(site).unwrap_or_default();
-            let reaches = |node: &NodeInfo| {
-                let ms = node.origins_ms.get(&*label);
-                ms.is_none_or(|ms| *ms < UNREACHABLE_MS)
-            };
-            knowing().any(|node| node.serves_peers() && reaches(node))
+/// Returns the nodes that can be shields or relays of `site`: those that know the keys of its
+/// [`generation`](Site::required_generation). Edges without traffic allowance are left out while another edge reaches
+/// the origin.
+pub fn nodes_for<'a>(
+    view: &'a ClusterView,
+    site: &Site,
+    generation: u32,
+) -> impl Iterator<Item = &'a NodeInfo> + use<'a> {
+    let nodes = move || view.nodes().map(|node| &**node);
+    let knowing = move || nodes().filter(move |node| node.site_keys >= generation);
+    let spares_spent = knowing().any(|node| node.steering.is_spent) && {
+        let label = origin_label(site).unwrap_or_default();
+        let reaches = |node: &NodeInfo| {
+            let ms = node.origins_ms.get(&*label);
+            ms.is_none_or(|ms| *ms < UNREACHABLE_MS)
         };
-        knowing().filter(move |node| !(spares_spent && node.steering.is_spent))
-    }
+        knowing().any(|node| node.serves_peers() && reaches(node))
+    };
+    knowing().filter(move |node| !(spares_spent && node.steering.is_spent))
 }
 
 /// Returns the shields of `key` in `region`, in order of preference. Nodes without a region form one region together.
@@ -210,7 +207,7 @@ mod tests {
                 node.origins_ms.insert(label.clone(), ms);
                 node
             }));
-            assert_eq!(view.nodes_for(&site).count(), expected);
+            assert_eq!(nodes_for(&view, &site, 1).count(), expected);
         }
     }
 

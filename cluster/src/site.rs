@@ -15,7 +15,7 @@
 //! - `validation`: checks of the site's own fields; `field_error`: shared checks;
 //! - `map`: from a request's host to its site; `description`: a site in sentences;
 //! - `warnings`: settings that are valid but probably unintended; `variables`: those of other products;
-//! - [`keys`]: which config keys are newer than the first preview release.
+//! - [`keys`]: the declarations of the keys; `older_nodes`: the site as nodes of earlier releases get it.
 
 pub mod access;
 pub mod compression;
@@ -49,6 +49,7 @@ pub mod keys;
 mod map;
 mod names;
 mod normalize;
+mod older_nodes;
 mod statuses;
 mod validation;
 mod variables;
@@ -58,7 +59,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use schemars::{JsonSchema, Schema, json_schema};
 use serde::{Deserialize, Serialize};
-pub use settings::host::{normal_host, parse_host_input};
 use settings::{
     host::matches_any,
     network::Network,
@@ -74,6 +74,10 @@ use self::{
     headers::HeaderSettings,
     health::HealthRule,
     https::{Hsts, PlainHttp},
+    keys::{
+        AUTO_SHIELD_SINCE, MORE_FORMS_SINCE, PREFETCH_SINCE, QUERIES_SINCE, SECRET,
+        SHARED_QUEUES_SINCE, SHOWN, URL,
+    },
     origin::Origin,
     path_pattern::PathPattern,
     preset::Preset,
@@ -91,6 +95,8 @@ pub use self::{
     map::{SITES_MAX, SiteMap, SiteMatch, SiteSet},
 };
 
+pub use settings::host::{normal_host, parse_host_input};
+
 /// Default of [`Site::origin_concurrency`]: a long poll on each of an edge's connections.
 pub const ORIGIN_CONCURRENCY_DEFAULT: u32 = 16_384;
 /// Default of [`Site::origin_queue`]. A waiting request costs some KiB.
@@ -104,146 +110,182 @@ pub const STALE_IF_ERROR_DEFAULT: Span = Span(Duration::from_secs(24 * 60 * 60))
 pub const PURGE_LIMIT_DEFAULT: Span = Span(Duration::from_secs(30));
 
 /// A set of hosts with their origins and one cache policy. For all keys, see `docs/reference/sites.md`.
-// The doc comments of the fields, and of their types, are the descriptions in the OpenAPI document.
+// The doc comments of the fields, here and in the types of the tables, are the descriptions on that page and in the
+// schemas. Their links are relative to the page. The order of the fields is part of the stored fingerprints.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 // In a request for a single site, the name may come from the URL.
 #[schemars(extend("required" = ["hosts"]))]
 pub struct Site {
-    /// The site's name: 1 to 64 of `a-z 0-9 . _ -`.
+    /// The site's name: up to 64 characters of `a-z 0-9 . _ -`. Required.
+    #[schemars(extend("key" = SHOWN))]
     pub name: String,
-    /// The host names, without port: `www.example.com`, `*.example.com` (any subdomain, not the name itself), or `*`
-    /// for every host.
+    /// The host names, without port. `"*.example.com"` matches all subdomains, but not the name itself, and `"*"` every
+    /// host. Required.
+    #[schemars(extend("key" = SHOWN))]
     pub hosts: Vec<String>,
-    /// The origin servers, as URLs or tables. Each object is fetched from one healthy origin, chosen by the object's
-    /// key and the weights, and from the next if that fails. A site that only redirects or responds needs none.
+    /// Up to 32 origin servers, as URLs or tables. Each object is fetched from one healthy origin, chosen by its key
+    /// and the weights, and from the next if that fails. Default: required, unless the site only redirects or responds,
+    /// or its rules have origins.
     #[serde(default)]
+    #[schemars(extend("key" = URL))]
     pub origins: Vec<Origin>,
-    /// Settings for a well-known application. The site's own keys take precedence.
+    /// [Ready-made rules](../rules.md#presets): `"static"`, `"wordpress"`, `"nextjs"`, `"apt"` or `"app"`. The site's
+    /// own keys take precedence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub preset: Option<Preset>,
-    /// Hosts to which edges follow an origin's redirects, to cache the body under the visitor's URL.
+    /// Hosts to which edges [follow an origin's redirects](../buckets.md#following-redirects-to-blob-storage).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub follow_redirects: Vec<String>,
-    /// `Host` to send to the origin; the client's own when absent.
+    /// The `Host` header sent to origins. Default: the client's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub origin_host: Option<String>,
-    /// A PEM file on each edge with the CAs trusted for the origins' certificates, or with those certificates
-    /// themselves; the public CAs when absent.
+    /// A PEM file on each edge with the origins' CA, or with their certificate itself. Default: public CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(3)))]
     pub ca_file: Option<String>,
-    /// The client certificate that edges present to origins: the name of an uploaded certificate, or of a
-    /// `[[certificate]]`.
+    /// The name of an uploaded certificate or a `[[certificate]]`, for origins that request one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(3)))]
     pub client_certificate: Option<String>,
     /// A secret request header by which the origin recognises this CDN.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.optional(3)))]
     pub origin_header: Option<OriginHeader>,
-    /// Private addresses to which edges may connect as origins; all when absent. The control plane sets it for sites
-    /// created through its API.
+    /// Whether origins may have private addresses, or a list of allowed networks. Sites from the API use
+    /// `origins.allow_private`. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(3)))]
     pub private_origins: Option<PrivateOrigins>,
-    /// Response statuses on which a safe request is retried at the next origin; none when absent.
+    /// Statuses on which a safe request is retried at the next origin. At most four origins are tried.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub failover: Vec<Statuses>,
-    /// The certificate for the site's hosts: `auto` (ordered by ACME), `internal` (from the cluster's CA), or the name
-    /// of an uploaded or file-based certificate. When absent, any certificate that matches the host.
+    /// The [certificate source](../certificates.md): `"auto"` (ACME), `"internal"` (the cluster's CA) or a certificate
+    /// name. Default: any matching certificate.
     #[serde(
         default,
         deserialize_with = "https::certificate",
         skip_serializing_if = "Option::is_none"
     )]
+    #[schemars(extend("key" = SHOWN))]
     pub tls: Option<String>,
-    /// Whether requests over plain HTTP are redirected, served or refused. When absent, an edge redirects those for
-    /// hosts that it can serve over HTTPS, and serves the others.
+    /// Plain HTTP: `"redirect"` to HTTPS, `"allow"` or `"refuse"`. Default: `"redirect"` if the edge has a certificate
+    /// for the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(2)))]
     pub http: Option<PlainHttp>,
-    /// `Strict-Transport-Security` for HTTPS responses: a duration such as `365d`, or a table. It replaces the origin's
-    /// header, which is forwarded when this is absent.
+    /// The HSTS lifetime, or `{ max_age = "365d", subdomains = true, preload = true }`. It replaces the origin's
+    /// header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(2)))]
     pub hsts: Option<Hsts>,
-    /// TTL of a response for which the origin sets none, if none can be inferred from `Last-Modified`. `0s`: it is
-    /// stale at once. Does not apply to requests with cookies.
+    /// The lifetime of responses that have no other. It is [a guess](../sites.md#credentials), so requests with
+    /// credentials do not get it.
     #[serde(default)]
+    #[schemars(extend("key" = SHOWN))]
     pub default_ttl: Span,
-    /// Whether a missing TTL is inferred from the response's `Last-Modified`; true when absent.
+    /// Whether to [guess](../sites.md#credentials) a lifetime from `Last-Modified` if the origin sets none. Default:
+    /// `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(3)))]
     pub heuristic: Option<bool>,
-    /// How long to wait for a connection to the origin.
+    /// The timeout for connecting to an origin. Its TLS handshake may also take `first_byte_timeout`.
     #[serde(default = "connect_timeout")]
+    #[schemars(extend("key" = SHOWN))]
     pub connect_timeout: Span,
-    /// How long to wait for the origin's response headers.
+    /// The timeout for the start of the origin's response, at most an hour.
     #[serde(default = "first_byte_timeout")]
+    #[schemars(extend("key" = SHOWN))]
     pub first_byte_timeout: Span,
-    /// Timeout between two reads of the origin's response body. Event streams have no limit.
+    /// The idle timeout within the origin's response, at most an hour. Event streams have none.
     #[serde(default = "between_bytes_timeout")]
+    #[schemars(extend("key" = SHOWN))]
     pub between_bytes_timeout: Span,
-    /// Largest request body; 1 GiB when absent. An edge's own `limits.body` also applies, if it is set.
+    /// The largest request body. An edge's `limits.body` replaces the default, and also limits this key. Default:
+    /// `"1GiB"`; `"1TiB"` with a tunnel or gRPC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(18)))]
     pub body_max: Option<Bytes>,
-    /// Whether edges take a whole upload before they contact the origin, and read a response at the origin's speed.
+    /// Whether edges [buffer](../rules.md#slow-visitors) uploads and private responses. Default: [only very slow
+    /// downloads](origins.md#buffering).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(20)))]
     pub buffer: Option<bool>,
-    /// Maximum number of concurrent requests of a node to the origins.
+    /// Concurrent origin requests per edge. [One client address](../design/front-door.md) can use at most three
+    /// quarters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("default" = ORIGIN_CONCURRENCY_DEFAULT))]
+    #[schemars(extend("key" = SHOWN, "default" = ORIGIN_CONCURRENCY_DEFAULT))]
     pub origin_concurrency: Option<u32>,
-    /// Maximum number of requests queued on a node for an origin slot; further ones get 503.
+    /// How many more requests may wait. The rest get a stale response or a 503.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("default" = ORIGIN_QUEUE_DEFAULT))]
+    #[schemars(extend("key" = SHOWN, "default" = ORIGIN_QUEUE_DEFAULT))]
     pub origin_queue: Option<u32>,
-    /// How long a request may be queued before it gets 503.
+    /// How long they may wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("default" = ORIGIN_QUEUE_TIMEOUT_DEFAULT))]
+    #[schemars(extend("key" = SHOWN, "default" = ORIGIN_QUEUE_TIMEOUT_DEFAULT))]
     pub origin_queue_timeout: Option<Span>,
-    /// Whether edges notice a saturated origin, and then challenge new browsers. Absent: true.
+    /// Whether edges notice a saturated origin, and then [challenge new browsers](../overload.md). Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(QUERIES_SINCE)))]
     pub overload_protection: Option<bool>,
-    /// The number of requests that each of the site's own origins works on at once, from all edges together.
+    /// The [requests that each origin works on at once](../overload.md), from all edges together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(SHARED_QUEUES_SINCE)))]
     pub origin_workers: Option<u32>,
-    /// Largest body that is stored; larger ones pass through. The node's own limit also applies.
+    /// The largest body to cache. The edge's own limit also applies. Default: `cache.object_max`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub object_max: Option<Bytes>,
-    /// How long a stale response may be served while it is revalidated, if the origin sets no time.
+    /// How long an object [with a lifetime](caching.md#lifetimes) is served stale while it is revalidated, if the
+    /// origin sets no time. Default: `"0s"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub stale_while_revalidate: Option<Span>,
-    /// How long a stale response may be served when the origin fails, if the origin sets no time.
+    /// How long an object is served stale when the origin fails, if the origin sets no time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("default" = STALE_IF_ERROR_DEFAULT))]
+    #[schemars(extend("key" = SHOWN, "default" = STALE_IF_ERROR_DEFAULT))]
     pub stale_if_error: Option<Span>,
-    /// Whether a client's `no-cache` or `max-age` forces revalidation at the origin; the node's own setting when
-    /// absent.
+    /// Whether a browser reload makes the edge contact the origin. Default: `cache.honour_client_reload`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub honour_client_reload: Option<bool>,
-    /// Which part of an object is fetched for a range that is not stored; the whole object when absent.
+    /// The part to cache after a range miss: the `"whole"` object, which takes a second request, or the `"part"`.
+    /// Default: [by size](../large-files.md#ranges).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub range_miss: Option<RangeMiss>,
-    /// Which nodes fetch from the origin when no node holds an object; `auto` when absent.
+    /// [Which edges contact the origin](origins.md#shields). Default: `"auto"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub shield: Option<Shield>,
-    /// Makes purges strict: after this long without a control plane, an edge revalidates every hit, and returns an
-    /// error if the origin fails. When absent, edges that reach most other edges keep serving from their caches.
+    /// Makes purges [strict](../purging.md#without-a-control-plane): how long an edge that cannot reach a control plane
+    /// serves hits without revalidating them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub purge_limit: Option<Span>,
-    /// Networks from which edges accept purges, by `PURGE`, `BAN` and the like; requests from elsewhere get 403. None
-    /// when absent: then only the `purge` commands and the API can purge.
+    /// Networks from which edges accept [`PURGE` and similar requests](../purging.md#plugins).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub purge_from: Vec<Network>,
-    /// Response headers whose directives take precedence over `Cache-Control` (RFC 9213), the most specific first;
-    /// `CDN-Cache-Control` and `Surrogate-Control` when absent.
+    /// Headers that override `Cache-Control` on edges (RFC 9213). The first one present is used. Default:
+    /// `["CDN-Cache-Control", "Surrogate-Control"]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub targets: Option<Vec<String>>,
-    /// Whether the headers in `targets` are forwarded to the client, as for a CDN in front of this one; true when
-    /// absent. `Surrogate-Control` is never forwarded.
+    /// Whether clients receive the headers in `targets`. `Surrogate-Control` is always removed. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forward_targets: Option<bool>,
-    /// Whether the headers with purge tags, such as `Surrogate-Key`, are forwarded to the client. When absent, only if
-    /// `forward_targets` is true, because then there is a CDN in front.
+    /// Whether clients receive [purge tag headers](purging.md#tag-headers). Default: `false`, unless the site sets
+    /// `forward_targets = true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(3)))]
     pub forward_tags: Option<bool>,
-    /// URL of the party that demands the blocking: sent with every 451 (RFC 7725 §4).
+    /// The URL of the party that demands blocking, sent with each 451 (RFC 7725).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = URL))]
     pub blocked_by: Option<String>,
     /// Which query parameters are part of the cache key.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -256,47 +298,62 @@ pub struct Site {
     pub bypass: BypassRule,
     /// Which request headers and cookies are not credentials, besides the well-known ones.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("key" = SECRET.optional(12)))]
     pub harmless: Harmless,
-    /// Upper limit for the TTL and for `stale-while-revalidate`, from the origin or from a rule.
+    /// The upper limit for every lifetime, and for `stale-while-revalidate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub ttl_max: Option<Span>,
-    /// The path that the origin gets instead of the visitor's; may use `:name` and `:splat` of the pattern.
+    /// The [path that the origin gets](../rules.md#origins-by-path-and-rewrites). It may use `:name` and `:splat` of
+    /// the pattern.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = URL.required(7)))]
     pub rewrite: Option<String>,
-    /// The file name that the origin gets appended to a path that ends with a slash.
+    /// A file name that is appended to paths that end with a slash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub index: Option<String>,
-    /// The origin path whose response replaces a 404, as single-page applications need.
+    /// The origin path that is [served instead of a 404](../rules.md#index-files-and-single-page-applications).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = URL.required(7)))]
     pub fallback: Option<String>,
-    /// Request headers to set, or to remove with `false`. Values may use `{country}`, `{address}`, `{scheme}` and
-    /// `{request_id}`.
+    /// Request [headers](../rules.md#headers) to set, or to remove with `false`. Values may use `{country}`,
+    /// `{address}`, `{scheme}` and `{request_id}`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub request_headers: HeaderSettings,
-    /// Response headers to set, or to remove with `false`.
+    /// Response [headers](../rules.md#headers) to set, or to remove with `false`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub headers: HeaderSettings,
-    /// The web origins whose pages may read the responses, or `["*"]` for all.
+    /// Web origins that [may read responses](../rules.md#cors), or `["*"]` for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub cors: Option<Vec<String>>,
-    /// HTML pages for error statuses, such as `404` or `5xx`.
+    /// [HTML pages](../rules.md#error-pages) by status, such as `404` or `5xx`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub errors: BTreeMap<String, Content>,
-    /// A fixed response for the paths that no rule gives origins, in place of `origins`.
+    /// A [fixed response](rules.md#fixed-responses), in place of `origins`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.required(18)))]
     pub respond: Option<FixedResponse>,
-    /// Redirects, in the form of a `_redirects` file or as CSV.
+    /// A [list of redirects](../rules.md#redirects), in the form of a `_redirects` file or as CSV.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub redirects: Option<Content>,
-    /// Whether a redirect without `!` also applies where the origin has a page; true when absent. At Netlify it does
-    /// not.
+    /// Whether a redirect without `!` also applies where the origin has a page. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(MORE_FORMS_SINCE)))]
     pub redirect_existing: Option<bool>,
-    /// Makes edges respond with 503. In a cluster, `control-plane sites maintenance` sets it.
+    /// [Maintenance mode](../rules.md#maintenance-and-development-mode). In a cluster, only the control plane sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub maintenance: Option<Maintenance>,
-    /// The Unix time in milliseconds until which all requests bypass the cache. `control-plane sites develop` sets it.
+    /// The end of [development mode](../rules.md#maintenance-and-development-mode), in Unix milliseconds. In a cluster,
+    /// only the control plane sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub develop_until_ms: Option<u64>,
     /// Rules for parts of the site, by path.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -310,23 +367,27 @@ pub struct Site {
     /// Which client data origins get.
     #[serde(default, skip_serializing_if = "is_default")]
     pub privacy: Privacy,
-    /// The share of the site's requests that edges write to their access logs: all, none, or a fraction. Each edge's
-    /// own setting when absent.
+    /// The fraction of requests to log: `false`, `"1%"`, `true`. Default: `log.access.sample`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(4)))]
     pub access_log: Option<Share>,
-    /// Whether responses get a `Server-Timing` header with the nodes on their route and the time at each.
+    /// Whether responses show their route in a [`Server-Timing` header](../monitoring.md#server-timing). Default:
+    /// `false`.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("key" = SHOWN.optional(AUTO_SHIELD_SINCE)))]
     pub server_timing: bool,
-    /// Whether edges send `103 Early Hints` with the files that a page needs, while the visitor waits for the origin.
-    /// When absent, they do if the site has a preset.
+    /// Whether edges send [Early Hints](../sites.md#the-files-of-a-page) for the files that a page needs. Default:
+    /// `true` with a preset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(9)))]
     pub early_hints: Option<bool>,
-    /// Whether edges may send the origin requests that no visitor has made, such as for the files of a page or the next
-    /// segment of a video. They may when absent.
+    /// Whether edges may send the origin [requests that no visitor has made](../sites.md#prefetching). Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(PREFETCH_SINCE)))]
     pub prefetch: Option<bool>,
     /// Which uncompressed origin responses edges compress.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("key" = SECRET.optional(3)))]
     pub compression: Compression,
     /// Content that is blocked with 451.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

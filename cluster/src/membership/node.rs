@@ -14,16 +14,15 @@ use super::{
     steering::SteeringInfo,
     tunnels::{ConnectedTunnels, LABEL_CHARS, TUNNELS_MAX},
 };
-use crate::{crypto::identity::PublicKey, geo::GeoPoint, purge::Position};
+use crate::{
+    crypto::identity::PublicKey,
+    geo::GeoPoint,
+    purge::Position,
+    site::keys::{TUNNELS_SINCE, newest_generation},
+};
 
 /// Maximum number of gossip keys per node.
 const KEYS_MAX: usize = 24;
-/// The newest generation of [site keys](crate::site::keys) that this version knows, and announces in gossip.
-pub(crate) const SITE_KEYS: u32 = 20;
-/// The first generation that knows `origin_workers`, and shares the queues of origins.
-pub const SHARED_QUEUES_SINCE: u32 = 16;
-/// The first generation of site keys that knows tunnels, and HTTP/2 to origins.
-pub const TUNNELS_SINCE: u32 = 10;
 /// Maximum length of a gossip value, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 1024;
 const _: () = assert!(TUNNELS_MAX * (LABEL_CHARS + 1) <= VALUE_BYTES_MAX);
@@ -222,7 +221,7 @@ impl NodeInfo {
             digest: None,
             purged: Position::default(),
             sites_version: 0,
-            site_keys: SITE_KEYS,
+            site_keys: newest_generation(),
             certificates_version: 0,
             trust_version: 0,
             round_trips_ms: BTreeMap::new(),

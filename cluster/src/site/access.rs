@@ -30,6 +30,7 @@ use super::{
     field_error::{FieldError, TEXT_BYTES_MAX, bounded, each, patterns},
     headers::{self, HeaderSetting, HeaderSettings},
     htpasswd,
+    keys::{CHECKS_SINCE, QUERIES_SINCE, SECRET, SHOWN, UNLESS_ALLOWING, URL},
     origin::Origin,
     path_pattern::{DecodedPath, PathPattern},
     secret,
@@ -55,96 +56,129 @@ const KEYS_MAX: usize = 8;
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct Access {
-    /// The action for a matching request.
+    /// [`"allow"`, `"deny"`, `"limit"`, `"challenge"`, `"login"` or `"signed"`](../access.md); or
+    /// [`"check"`](../checks.md). Required.
+    #[schemars(extend("key" = SHOWN))]
     pub action: Action,
-    /// Response status for a denied request: 403 or 451. Absent: 403.
+    /// For `deny`: the status, 403 or 451. Default: `403`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub status: Option<u16>,
-    /// Path patterns. The path is normalised before it is compared.
+    /// [Paths](../rules.md#paths), which are normalised before they are compared. Default: all.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    #[schemars(extend("key" = UNLESS_ALLOWING))]
     pub paths: Condition<Vec<String>>,
-    /// Methods. `GET` includes `HEAD`.
+    /// Methods. `GET` includes `HEAD`. Default: all.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    #[schemars(extend("key" = SHOWN))]
     pub methods: Condition<Vec<String>>,
-    /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, one address, or `"@search"` for search engines.
+    /// Networks of the client's address, or `"@search"` for search engines. Default: all.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    #[schemars(extend("key" = SHOWN))]
     pub addresses: Condition<Vec<Addresses>>,
     /// A file on each edge with more networks, one per line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub addresses_file: Option<String>,
-    /// Countries of the client's address (ISO 3166-1 alpha-2); `??` if the geo database has none.
+    /// ISO country codes of the client's address; `"??"` for unknown. Default: all.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    #[schemars(extend("key" = SHOWN))]
     pub countries: Condition<Vec<String>>,
-    /// Hosts of the site, such as `staging.example.com` or `*.example.com`.
+    /// Hosts of the site, such as `staging.example.com` or `*.example.com`. Default: all.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    #[schemars(extend("key" = UNLESS_ALLOWING.required(7)))]
     pub hosts: Condition<Vec<String>>,
-    /// Parts of `User-Agent`, in any case. `@ai` stands for well-known AI crawlers.
+    /// Parts of `User-Agent`, in any case, or `"@ai"` for well-known AI crawlers. Default: all.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    #[schemars(extend("key" = UNLESS_ALLOWING.required(7)))]
     pub agents: Condition<Vec<String>>,
-    /// Request headers that must all match: a value, a prefix with `*`, `true` for any value, `false` for none.
+    /// A table of request headers that must all match: a value, a prefix with `*`, `true` for any value, `false` for
+    /// none. Default: all.
     #[serde(
         default,
         deserialize_with = "names_or_table",
         skip_serializing_if = "Condition::is_absent"
     )]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub headers: Condition<HeaderSettings>,
-    /// Query parameters that must all match: a value, a prefix with `*`, `true` for any value, `false` for none.
+    /// A table of [query parameters](../access.md#query-parameters) that must all match, with values as for `headers`.
+    /// Default: all.
     #[serde(
         default,
         deserialize_with = "names_or_table",
         skip_serializing_if = "Condition::is_absent"
     )]
+    #[schemars(extend("key" = SECRET.required(QUERIES_SINCE)))]
     pub query: Condition<HeaderSettings>,
-    /// For `deny`, `limit` and `challenge`: the requests that skip this rule. The other rules still apply to them.
+    /// For `deny`, `limit` and `challenge`: the `addresses`, `countries`, `agents` and `paths` that [skip this
+    /// rule](../access.md#exceptions).
     #[serde(default, skip_serializing_if = "Exceptions::is_empty")]
+    #[schemars(extend("key" = SECRET.required(15)))]
     pub except: Exceptions,
-    /// For `limit`: the sustained rate, such as `10/s` or `5/10m`.
+    /// For `limit`: requests per period of at most a day, such as `"10/s"` or `"5/10m"`. Required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub rate: Option<Rate>,
-    /// For `limit`: how many requests may come at once. Absent: the number in `rate`.
+    /// For `limit`: how many requests may come at once. Default: the number in `rate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub burst: Option<u32>,
-    /// For `limit`: who shares a counter: `address` (the default), `site` or `header:NAME`.
+    /// For `limit`: who shares a counter: `"address"`, `"site"` or `"header:NAME"`. Default: `"address"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub per: Option<Per>,
-    /// For `limit` and `check`: which requests count. Absent: all.
+    /// For `limit` and `check`: which requests count: `"all"` or `"misses"`. Default: `"all"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub count: Option<Count>,
-    /// For `login`: the users, in the format of `htpasswd`.
+    /// For `login`: the users, in the format of `htpasswd`. Required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub users: Option<Content>,
-    /// For `signed`: the keys, any of which may have signed a link. For `check`: CrowdSec's API key.
+    /// For `signed`: up to 8 keys. For `check` with CrowdSec: its one API key. Required.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub keys: Vec<Content>,
-    /// For `signed`: whether Bunny's older SHA-256 tokens are accepted too.
+    /// For `signed`: whether Bunny's [older tokens](access.md#signed-links) are accepted. Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub legacy: bool,
-    /// For `challenge`: the proof of work in bits; each doubles the time. Absent: 17.
+    /// For `challenge`: bits of work, 1 to 24. Each doubles the time. Default: `17`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub difficulty: Option<u8>,
-    /// For `check`: the service that decides. It is written like an origin, but its URL may have a path.
+    /// For `check`: the service's URL, or a table with `url`, `host`, `sni`, `http2` and `tunnel`. Required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = URL.required(CHECKS_SINCE)))]
     pub service: Option<Origin>,
-    /// For `check`: the service's protocol. Absent: `forward`.
+    /// For `check`: `"forward"` or `"crowdsec"`. Default: `"forward"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(CHECKS_SINCE)))]
     pub protocol: Option<Protocol>,
-    /// For `check`: the headers of the service's response that the origin gets. Visitors cannot send them.
+    /// For `check`: headers of the service's response that the origin gets. Visitors cannot send them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN.required(CHECKS_SINCE)))]
     pub copy: Vec<String>,
-    /// For `check`: the page to which browsers are redirected instead of a 401.
+    /// For `check`: the path or URL to which browsers are redirected instead of a 401. It may contain `{url}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = URL.required(CHECKS_SINCE)))]
     pub sign_in: Option<String>,
-    /// For `check`: how permissions are remembered. Absent: every request is checked.
+    /// For `check`: a table with `for` (at most a day), `cookies` (names; a final `*` matches any ending) and `scope`
+    /// (`"url"` or `"rule"`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.required(CHECKS_SINCE)))]
     pub remember: Option<Remember>,
-    /// For `check`: how long to wait for the service. Absent: 3s.
+    /// For `check`: the time for the service to respond, at most a minute. Default: `"3s"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(CHECKS_SINCE)))]
     pub timeout: Option<Span>,
-    /// For `check`: what happens while the service fails. Absent: requests get 503.
+    /// For `check`: `"deny"` with 503, or `"allow"`, while the service fails. Default: `"deny"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(CHECKS_SINCE)))]
     pub on_error: Option<OnError>,
-    /// For `check`: how much of a request body CrowdSec inspects. Absent: 64KiB.
+    /// For `check` with CrowdSec: how much of a request body is inspected, at most 1 MiB. Default: `"64KiB"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(CHECKS_SINCE)))]
     pub body_max: Option<Bytes>,
 }
 

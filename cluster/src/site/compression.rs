@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Bytes;
 
-use super::field_error::FieldError;
+use super::{field_error::FieldError, keys::SHOWN};
 
 /// Maximum number of media types in [`Compression::types`]: each response is compared with all of them.
 const TYPES_MAX: usize = 64;
@@ -86,15 +86,18 @@ impl fmt::Display for Coding {
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct Compression {
-    /// The codings that visitors may get, in order of preference; all when absent. An empty list turns compression off.
+    /// Encodings in order of preference. Unless it is set, uncached responses prefer `zstd`. `[]` disables compression.
+    /// Default: `["br", "zstd", "gzip"]`.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub codings: Option<Vec<Coding>>,
-    /// Media types that are compressed, in place of the usual ones: `application/json`, `text/*`.
+    /// The media types to compress, such as `application/json` or `text/*`. Default: text-like types.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub types: Option<Vec<String>>,
-    /// Smallest response that is compressed.
+    /// The smallest body that is compressed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("default" = MIN_SIZE_DEFAULT))]
+    #[schemars(extend("key" = SHOWN, "default" = MIN_SIZE_DEFAULT))]
     pub min_size: Option<Bytes>,
 }
 

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::text;
 
-use super::{BadSite, Site, field_error::FieldError, secret};
+use super::{BadSite, Site, field_error::FieldError, keys::SHOWN, secret};
 use crate::crypto::{
     sealed::{self, UnsealError},
     secret::ClusterSecret,
@@ -35,6 +35,7 @@ pub enum Content {
     /// A secret as control planes store and send it.
     Sealed {
         /// The text, encrypted with the cluster secret.
+        #[schemars(extend("key" = SHOWN))]
         sealed: String,
     },
 }

@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Site, field_error::FieldError};
+use super::{Site, field_error::FieldError, keys::SHOWN};
 use crate::crypto::{
     sealed::{self, UnsealError},
     secret::ClusterSecret,
@@ -39,16 +39,19 @@ const RESERVED_HEADERS: [&str; 16] = [
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct OriginHeader {
-    /// The header name.
+    /// The name of a secret header that origins get.
+    #[schemars(extend("key" = SHOWN))]
     pub name: String,
-    /// The header value in plain text.
+    /// The secret header's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// A file on each edge that holds the value.
+    /// A file on each edge with the secret header's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub value_file: Option<String>,
     /// The value as control planes store and send it: encrypted with the cluster secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub sealed_value: Option<String>,
 }
 

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     access::Access,
     field_error::{FieldError, bounded},
+    keys::SHOWN,
     names::Pattern,
 };
 
@@ -18,11 +19,14 @@ const LOGIN_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "cooki
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct Harmless {
-    /// Names of request headers.
+    /// Headers that are not [credentials](../sites.md#credentials); never `Authorization`, `Cookie`, or the identity of
+    /// a `check` rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub headers: Vec<Pattern>,
-    /// Names of cookies.
+    /// Cookies that are not [credentials](../sites.md#credentials); never the session of a `check` rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub cookies: Vec<Pattern>,
 }
 

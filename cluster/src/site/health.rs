@@ -8,6 +8,7 @@ use settings::quantity::Span;
 
 use super::{
     field_error::{FieldError, TEXT_BYTES_MAX},
+    keys::{SHOWN, URL},
     origin::Origin,
     statuses::{STATUSES_MAX, Statuses},
 };
@@ -26,22 +27,28 @@ const HEALTH_AFTER_MAX: u32 = 20;
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct HealthRule {
-    /// Path and query of the check, which is a GET.
+    /// The path and query that each edge requests as a health check.
+    #[schemars(extend("key" = URL))]
     pub path: String,
-    /// Time between two checks; a random tenth is added or subtracted.
+    /// The time between health checks. A random tenth is added or subtracted.
     #[serde(default = "interval")]
+    #[schemars(extend("key" = SHOWN))]
     pub interval: Span,
-    /// Timeout for the response headers, including connecting.
+    /// The timeout of a health check, including connecting.
     #[serde(default = "timeout")]
+    #[schemars(extend("key" = SHOWN))]
     pub timeout: Span,
-    /// Statuses of a healthy origin.
+    /// The statuses that count as healthy.
     #[serde(default = "expect")]
+    #[schemars(extend("key" = SHOWN))]
     pub expect: Vec<Statuses>,
     /// Consecutive passed checks after which an origin is healthy again.
     #[serde(default = "healthy_after")]
+    #[schemars(extend("key" = SHOWN))]
     pub healthy_after: u32,
     /// Consecutive failed checks after which an origin is unhealthy.
     #[serde(default = "unhealthy_after")]
+    #[schemars(extend("key" = SHOWN))]
     pub unhealthy_after: u32,
 }
 

@@ -1,41 +1,22 @@
 //! The settings that a reader without a `read` or `admin` token may see, and the placeholder for all others. No I/O.
 //!
-//! A value is hidden unless its key is listed here. A key of a rule counts as the site's key of that name, and an access
-//! service counts as an origin. `true` and `false` are always shown.
+//! A value is hidden unless its [key](super::keys) is declared as shown. `true` and `false` are always shown.
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{BadSite, Site, access::Access, rules::PathRule};
+use super::{
+    BadSite, Site,
+    access::Access,
+    keys::{KEYS, Visibility},
+    rules::PathRule,
+};
 
 /// The placeholder for a value that the reader may not see.
 pub const HIDDEN: &str = "{hidden}";
 
-/// Keys whose values are shown.
-const SAFE: &str = "
-    name hosts preset tls http hsts hsts.max_age cors errors index path when.methods respond.status respond.type
-    origins.weight origins.host origins.sni origins.tunnel origins.socket origins.folder origins.fingerprint
-    origins.s3.bucket origins.s3.region origins.s3.secret.sealed
-    origin_header.name origin_header.sealed_value origin_header.value_file
-    origin_host ca_file client_certificate private_origins follow_redirects failover shield body_max object_max
-    connect_timeout first_byte_timeout between_bytes_timeout origin_concurrency origin_queue origin_queue_timeout
-    origin_workers health.expect health.interval health.timeout health.healthy_after health.unhealthy_after
-    status default_ttl ttl ttl_max ttl_override stale_if_error stale_while_revalidate range_miss targets purge_from
-    purge_limit query.ignore query.only key.cookies key.headers bypass.cookies bypass.headers bypass.paths
-    harmless.cookies harmless.headers compression.codings compression.min_size compression.types
-    access.action access.status access.methods access.addresses access.addresses_file access.countries
-    access.except.addresses access.except.countries access.rate access.burst access.per access.count access.difficulty
-    access.users.sealed access.keys.sealed access.protocol access.copy access.timeout access.on_error access.body_max
-    access.remember.cookies access.remember.for access.remember.scope privacy.client_address access_log
-    maintenance.except develop_until_ms takedown.prefix takedown.hash takedown.reason takedown.by";
-/// Keys whose values are shown, except in an `allow` rule: there, a visitor who knows the value is admitted.
-const SAFE_UNLESS_ALLOWING: &str = "access.paths access.hosts access.agents";
-/// Keys with a URL or a path, which is shown without its query.
-const URLS: &str =
-    "origins origins.url health.path rewrite fallback access.sign_in blocked_by takedown.url";
-
 impl Site {
-    /// Returns the site with placeholders for the values that are not listed as safe.
+    /// Returns the site with placeholders for the values that readers may not see.
     #[must_use]
     pub fn hidden(&self) -> Self {
         hidden("", self)
@@ -56,7 +37,7 @@ impl Site {
 }
 
 impl PathRule {
-    /// Returns the rule with placeholders for the values that are not listed as safe.
+    /// Returns the rule with placeholders for the values that readers may not see.
     #[must_use]
     pub fn hidden(&self) -> Self {
         hidden("rule", self)
@@ -64,7 +45,7 @@ impl PathRule {
 }
 
 impl Access {
-    /// Returns the rule with placeholders for the values that are not listed as safe.
+    /// Returns the rule with placeholders for the values that readers may not see.
     #[must_use]
     pub fn hidden(&self) -> Self {
         hidden("access", self)
@@ -77,14 +58,12 @@ fn hidden<T: Serialize + DeserializeOwned>(key: &str, settings: &T) -> T {
     serde_json::from_value(value).expect("a test checks that every hidden key takes any text")
 }
 
-/// Replaces what is not listed as safe in the value of a site's dotted `key`, or in an element of that value.
+/// Replaces what readers may not see in the value of a site's dotted `key`, or in an element of that value.
 pub fn hide(key: &str, value: &mut Value) {
     hide_nested(key, value, false);
 }
 
 fn hide_nested(key: &str, value: &mut Value, is_allowing: bool) {
-    let listed = listed_key(key);
-    let is_in = |list: &str| list.split_ascii_whitespace().any(|own| own == listed);
     match value {
         Value::Null | Value::Bool(_) => {}
         Value::Array(list) => {
@@ -103,19 +82,21 @@ fn hide_nested(key: &str, value: &mut Value, is_allowing: bool) {
                 table.insert(HIDDEN.to_owned(), true.into());
             }
         }
-        _ if is_in(SAFE) || is_in(SAFE_UNLESS_ALLOWING) && !is_allowing => {}
-        Value::String(url) if is_in(URLS) => hide_url(url),
-        _ => *value = HIDDEN.into(),
+        _ => match (visibility(key), &mut *value) {
+            (Visibility::Shown, _) => {}
+            (Visibility::UnlessAllowing, _) if !is_allowing => {}
+            (Visibility::WithoutQuery, Value::String(url)) => hide_url(url),
+            _ => *value = HIDDEN.into(),
+        },
     }
 }
 
-/// Returns the name under which a dotted key is listed.
-fn listed_key(key: &str) -> String {
-    let key = key.trim_start_matches('.').trim_start_matches("rule.");
-    if key.starts_with("errors.") {
-        return "errors".to_owned();
-    }
-    key.replacen("access.service", "origins", 1)
+fn visibility(key: &str) -> Visibility {
+    let key = key.trim_start_matches('.');
+    // The keys of `errors` are statuses.
+    let is_page = key.trim_start_matches("rule.").starts_with("errors.");
+    let declared = KEYS.get(if is_page { "errors" } else { key });
+    declared.map_or(Visibility::Secret, |key| key.visibility)
 }
 
 /// Hides the query of a URL, or all of it if it may contain a user name and a password.
@@ -134,10 +115,10 @@ mod tests {
 
     use super::*;
 
-    /// The keys that are deliberately not listed. `*` stands for the name of a header or a parameter.
+    /// The keys that are deliberately secret, also in a rule. `*` stands for the name of a header or a parameter.
     const SECRET: &str = "
-        headers.* request_headers.* when.headers.* redirects redirects.file redirects.sealed
-        respond.body respond.body.file respond.body.sealed origin_header.value
+        headers.* request_headers.* when.headers.* redirects redirects.file
+        respond.body respond.body.file origin_header.value
         origins.s3.key_id origins.s3.secret origins.s3.secret.file
         access.headers.* access.query.* access.except.agents access.except.paths
         access.keys access.keys.file access.users access.users.file";
@@ -176,38 +157,43 @@ mod tests {
         let types = schema["type"].to_string();
         let scalars = ["string", "integer", "number"];
         if scalars.iter().any(|scalar| types.contains(scalar)) {
-            found.insert(listed_key(key));
+            found.insert(key.to_owned());
         }
         let limits = ["enum", "const", "pattern"];
         if types.contains("string") && limits.iter().all(|limit| schema[limit].is_null()) {
-            texts.insert(listed_key(key));
+            texts.insert(key.to_owned());
         }
     }
 
     #[test]
-    fn every_key_is_listed_as_safe_or_known_to_be_secret() {
+    fn every_key_is_shown_or_known_to_be_secret() {
         let schema = json!(schemars::schema_for!(Site));
         let mut found = BTreeSet::new();
         let mut texts = BTreeSet::new();
         collect_keys(&schema, &schema, "", &mut found, &mut texts);
-        let lists = [SAFE, SAFE_UNLESS_ALLOWING, URLS, SECRET];
-        let mut decided = BTreeSet::new();
-        for key in lists.into_iter().flat_map(str::split_whitespace) {
-            assert!(decided.insert(key.to_owned()), "{key} is listed twice");
+        let mut secret = BTreeSet::new();
+        for key in &found {
+            let visibility = visibility(key);
+            let can_be_hidden = visibility == Visibility::Shown || texts.contains(key);
+            assert!(
+                can_be_hidden,
+                "{key} cannot hold the placeholder: declare it as SHOWN"
+            );
+            if visibility == Visibility::Secret {
+                let key = key[1..].trim_start_matches("rule.");
+                secret.insert(key.replace("access.service", "origins"));
+            }
         }
-        let others = Vec::from_iter(found.symmetric_difference(&decided));
-        assert!(others.is_empty(), "add to a list, or remove: {others:?}");
-        for key in lists[1..].iter().flat_map(|list| list.split_whitespace()) {
-            assert!(texts.contains(key), "{key} cannot hold the placeholder");
-        }
+        let known = BTreeSet::from_iter(SECRET.split_whitespace().map(str::to_owned));
+        assert_eq!(secret, known, "declare a key as SHOWN, or list it here");
     }
 
     #[test]
-    fn a_key_that_is_not_listed_is_hidden() {
-        let mut value = json!({"ttl": "1h", "new": ["a", 1, false], "health": {"new": "a"}});
+    fn an_unknown_key_is_hidden() {
+        let mut value = json!({"ttl_max": "1h", "new": ["a", 1, false], "health": {"new": "a"}});
         hide("", &mut value);
         let expected =
-            json!({"ttl": "1h", "new": [HIDDEN, HIDDEN, false], "health": {"new": HIDDEN}});
+            json!({"ttl_max": "1h", "new": [HIDDEN, HIDDEN, false], "health": {"new": HIDDEN}});
         assert_eq!(value, expected);
     }
 

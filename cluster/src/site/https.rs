@@ -12,7 +12,10 @@ use serde::{
 };
 use settings::quantity::Span;
 
-use super::field_error::{self, FieldError};
+use super::{
+    field_error::{self, FieldError},
+    keys::SHOWN,
+};
 
 /// [`Site::tls`](super::Site::tls): the certificate is ordered by ACME.
 pub const AUTO: &str = "auto";
@@ -70,6 +73,7 @@ pub enum PlainHttp {
 #[schemars(inline, extend("required" = ["max_age"]), transform = super::string_or_table)]
 pub struct Hsts {
     /// For how long browsers use HTTPS only. Zero: they drop an earlier value.
+    #[schemars(extend("key" = SHOWN))]
     pub max_age: Span,
     /// Whether the policy also applies to all subdomains of the site's hosts.
     pub subdomains: bool,

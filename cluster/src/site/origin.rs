@@ -17,7 +17,10 @@ use settings::{
 
 use self::url::{check_url, folder_path, host_name, normalize_url, socket_path};
 pub use self::{bucket::Bucket, sigv4::Signer, url::WEB_SERVER_RECIPE};
-use super::field_error::{FieldError, TEXT_BYTES_MAX, bounded};
+use super::{
+    field_error::{FieldError, TEXT_BYTES_MAX, bounded},
+    keys::{SECRET, SHOWN, TUNNELS_SINCE, URL},
+};
 
 /// The start of the address of a Unix socket.
 pub const SOCKET_PREFIX: &str = "unix:/";
@@ -30,30 +33,39 @@ const WEIGHT_MAX: u32 = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, extend("required" = ["url"]), transform = super::string_or_table)]
 pub struct Origin {
-    /// Base URL, `http://host[:port]` or `https://…`; or the path of a folder.
+    /// `http://host[:port]` or `https://…`; or the path of a folder. Required.
+    #[schemars(extend("key" = URL))]
     pub url: String,
-    /// The origin's share of the objects relative to the others; 1 when absent.
-    #[schemars(range(min = 1, max = WEIGHT_MAX))]
+    /// The origin's share of the objects, relative to the others. Default: `1`.
+    #[schemars(extend("key" = SHOWN), range(min = 1, max = WEIGHT_MAX))]
     pub weight: u32,
-    /// Whether the origin is used only while no other is healthy.
+    /// Whether the origin is used only while no other is healthy. Default: `false`.
     pub backup: bool,
-    /// The `Host` to send; when absent, the site's `origin_host`, or else the client's own.
+    /// The `Host` header for this origin. Default: `origin_host`.
+    #[schemars(extend("key" = SHOWN))]
     pub host: Option<String>,
-    /// The name in the origin's certificate; the host of its URL when absent.
+    /// The name in the origin's certificate. Default: the URL's host.
+    #[schemars(extend("key" = SHOWN))]
     pub sni: Option<String>,
-    /// The S3-compatible bucket to serve, if the URL is an S3 endpoint.
+    /// The S3-compatible [bucket](buckets.md#keys) to serve.
+    #[schemars(extend("key" = SECRET.required(7)))]
     pub s3: Option<Bucket>,
-    /// The tunnel that leads to the origin. The URL is then the one that its connector uses.
+    /// The [tunnel](../tunnels.md) that leads to the origin. The URL is then the one that its connector uses.
+    #[schemars(extend("key" = SHOWN.required(TUNNELS_SINCE)))]
     pub tunnel: Option<String>,
-    /// Whether to use HTTP/2, as gRPC needs. An `h2c://` URL is short for `http://` with this key.
+    /// Whether to use [HTTP/2](../sites.md#http2-and-grpc), as gRPC needs. An `h2c://` URL is short for it. Default:
+    /// `false`.
+    #[schemars(extend("key" = SHOWN.required(TUNNELS_SINCE)))]
     pub http2: bool,
-    /// The path of the Unix socket at which the origin listens: beside the tunnel's connector, or beside an edge whose
-    /// own file has the site. A `unix:/path` URL is short for this key.
+    /// The origin's [Unix socket](origins.md#unix-sockets), beside its connector or edge. A `unix:/path` URL is short
+    /// for it.
+    #[schemars(extend("key" = SHOWN.required(13)))]
     pub socket: Option<String>,
-    /// The absolute path of the folder to serve: beside the tunnel's connector, or beside an edge whose own file has
-    /// the site. A URL that is a path is short for this key.
+    /// The [folder](../folders.md) to serve, beside its connector or edge. A URL that is a path is short for it.
+    #[schemars(extend("key" = SHOWN.required(19)))]
     pub folder: Option<String>,
-    /// The SHA-256 fingerprint of the origin's certificate, which is then the only one that is accepted.
+    /// The SHA-256 [fingerprint](origins.md#self-signed-certificates) of the only certificate that is accepted.
+    #[schemars(extend("key" = SHOWN.required(13)))]
     pub fingerprint: Option<String>,
 }
 

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::network::masked;
 
-use super::is_default;
+use super::{is_default, keys::SHOWN};
 
 /// Bits that are left of a truncated IPv4 address: the smallest network that is routed by itself, with a few hundred
 /// clients.
@@ -19,17 +19,19 @@ const IPV6_BITS: u8 = 48;
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct Privacy {
-    /// Which part of the client's address `Forwarded` and `X-Forwarded-For` have. With any value but `full`, the
-    /// addresses that proxies in front of this one added are left out as well.
+    /// The client address given to origins, [access logs](../logs.md) and [recent requests](../requests.md): `"full"`,
+    /// `"truncated"` (IPv4 /24, IPv6 /48) or `"none"`. Unless it is full, addresses that other proxies added are left
+    /// out. Default: `"full"`.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(extend("key" = SHOWN))]
     pub client_address: ClientAddress,
-    /// Whether origins get `User-Agent` and the equivalent `Sec-CH-UA` headers.
+    /// Whether origins get `User-Agent` and the equivalent `Sec-CH-UA` headers. Default: `true`.
     #[serde(skip_serializing_if = "is_true")]
     pub user_agent: bool,
-    /// Whether origins get `Referer`.
+    /// Whether origins get `Referer`. Default: `true`.
     #[serde(skip_serializing_if = "is_true")]
     pub referer: bool,
-    /// Whether origins get cookies. Rules about cookies apply in any case.
+    /// Whether origins get cookies. Rules about cookies apply in any case. Default: `true`.
     #[serde(skip_serializing_if = "is_true")]
     pub cookies: bool,
 }

@@ -8,6 +8,7 @@ use settings::pattern::quote_for_error;
 use super::{
     content::Content,
     field_error::{FieldError, TEXT_BYTES_MAX},
+    keys::SHOWN,
 };
 
 /// Maximum size of the body, in bytes.
@@ -18,13 +19,15 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct FixedResponse {
-    /// The status; 200 when absent.
+    /// The status of a fixed response.
     #[serde(default = "ok")]
+    #[schemars(extend("key" = SHOWN))]
     pub status: u16,
-    /// The `Content-Type` of the body; plain text when absent.
+    /// The `Content-Type` of a fixed response. Default: plain text.
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub content_type: Option<String>,
-    /// The body, of up to 64 KiB; empty when absent.
+    /// The body of a fixed response, up to 64 KiB. Default: empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Content>,
 }

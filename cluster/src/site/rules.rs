@@ -12,6 +12,7 @@ use super::{
     content::Content,
     field_error::{FieldError, bounded, each, header_names, is_token, patterns, span, timeout},
     headers::{self, HeaderSettings},
+    keys::{MORE_FORMS_SINCE, SECRET, SHOWN, STRIP_COOKIES_SINCE, URL},
     origin::Origin,
     path_pattern::PathPattern,
     respond::FixedResponse,
@@ -33,13 +34,15 @@ const PAGE_BYTES_MAX: usize = 64 << 10;
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct QueryRule {
-    /// Parameters left out of the key: `"fbclid"`, or `"utm_*"` for all with this prefix.
+    /// Query parameters to exclude from the cache key: `"fbclid"`, or `"utm_*"` for all with this prefix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub ignore: Vec<Pattern>,
-    /// If set, the only parameters in the key.
+    /// The only query parameters to include in the cache key.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub only: Option<Vec<Pattern>>,
-    /// Whether parameters are sorted, so that their order does not matter. Those with the same name keep their order.
+    /// Whether the cache key ignores the order of parameters with different names. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sort: bool,
 }
@@ -49,11 +52,13 @@ pub struct QueryRule {
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct KeyRule {
-    /// Header names; their values are used exactly as sent.
+    /// Headers to add to the cache key, exactly as sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub headers: Vec<String>,
-    /// Cookie names; their values are used exactly as sent.
+    /// Cookies to add to the cache key, exactly as sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub cookies: Vec<String>,
 }
 
@@ -62,14 +67,17 @@ pub struct KeyRule {
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct BypassRule {
-    /// Path prefixes or patterns.
+    /// [Paths](../rules.md#paths) that bypass the cache.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub paths: Vec<String>,
-    /// Names of request headers.
+    /// Headers that make a request bypass the cache.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub headers: Vec<Pattern>,
-    /// Names of cookies.
+    /// Cookies that make a request bypass the cache.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub cookies: Vec<Pattern>,
 }
 
@@ -79,22 +87,26 @@ pub struct BypassRule {
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct PathRule {
-    /// The path prefix or pattern.
+    /// The [path prefix or pattern](../rules.md#paths) of the rule.
     #[serde(default = "root")]
+    #[schemars(extend("key" = SHOWN))]
     pub path: String,
-    /// The methods and request headers for which the rule applies. Such a rule can set only `origins`, `origin_workers`,
+    /// The [conditions](rules.md#conditions) of the rule. Such a rule can set only `origins`, `origin_workers`,
     /// `respond`, `body_max`, `buffer` and the timeouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SECRET.required(18)))]
     pub when: Option<When>,
-    /// The statuses that `ttl` or `ttl_override` is for: `404`, `"500-599"`. Absent: 200 to 299.
+    /// The statuses to which `ttl` and `ttl_override` apply. Default: `["200-299"]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub status: Vec<Statuses>,
-    /// TTL of a response for which the origin sets none. Does not apply to requests with cookies.
+    /// The lifetime if the origin sets none. Requests with credentials do not get it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub ttl: Option<Span>,
-    /// TTL that overrides the origin's, including `no-cache`. Responses that must not be shared (`no-store`, `private`,
-    /// `Set-Cookie`, authorization) are still not stored. Applies to requests with cookies too.
+    /// A lifetime that overrides the origin's, also `no-cache`. Responses that must not be shared are still not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub ttl_override: Option<Span>,
     /// Overrides the site's `stale_while_revalidate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,31 +123,36 @@ pub struct PathRule {
     /// Overrides the site's `object_max`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object_max: Option<Bytes>,
-    /// Whether `Cookie` is removed from requests, before the bypass rules and the cache key see it, and `Set-Cookie`
-    /// from responses.
+    /// Whether to remove [cookies](caching.md#strip_cookies) from requests and responses. Default: `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(STRIP_COOKIES_SINCE)))]
     pub strip_cookies: Option<bool>,
-    /// Whether cookies outside the cache key are removed from requests that do not bypass the cache.
+    /// Whether requests that go through the cache [lose their cookies](caching.md#withhold_cookies). Default: `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub withhold_cookies: Option<bool>,
-    /// Whether the path has static files: `bypass.cookies` does not apply, a guest's cached response is served to
-    /// everybody, and responses to requests with credentials are not stored.
+    /// Whether a guest's response is [a hit regardless of cookies](caching.md#static_files). Default: `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.optional(MORE_FORMS_SINCE)))]
     pub static_files: Option<bool>,
-    /// Whether a strong ETag identifies the same bytes for all visitors. Each request then goes to the origin, and only
-    /// the body comes from the cache, even if the response is private.
+    /// Whether the origin checks each request, and [only the body is cached](../large-files.md#files-behind-a-login).
+    /// Default: `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(17)))]
     pub share_bodies: Option<bool>,
-    /// Whether a successful write to this path by a visitor with a session purges the site's pages.
+    /// Whether a write by a visitor with a session [purges the site's pages](caching.md#purge_on_write). Default:
+    /// `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(7)))]
     pub purge_on_write: Option<bool>,
     /// Overrides the site's `origins`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = URL.required(7)))]
     pub origins: Vec<Origin>,
     /// Like the site's `origin_workers`, for the rule's `origins`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin_workers: Option<u32>,
-    /// A fixed response, in place of `origins`.
+    /// Overrides the site's `respond` and `origins`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub respond: Option<FixedResponse>,
     /// Overrides the site's `body_max`.
@@ -146,36 +163,38 @@ pub struct PathRule {
     pub buffer: Option<bool>,
     /// Overrides the site's `connect_timeout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(18)))]
     pub connect_timeout: Option<Span>,
     /// Overrides the site's `first_byte_timeout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(18)))]
     pub first_byte_timeout: Option<Span>,
     /// Overrides the site's `between_bytes_timeout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN.required(18)))]
     pub between_bytes_timeout: Option<Span>,
-    /// Upper limit for the TTL and for `stale-while-revalidate`, from the origin or from a rule.
+    /// Overrides the site's `ttl_max`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_max: Option<Span>,
-    /// The path that the origin gets instead of the visitor's; may use `:name` and `:splat` of the pattern.
+    /// Overrides the site's `rewrite`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewrite: Option<String>,
-    /// The file name that the origin gets appended to a path that ends with a slash.
+    /// Overrides the site's `index`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<String>,
-    /// The origin path whose response replaces a 404, as single-page applications need.
+    /// Overrides the site's `fallback`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fallback: Option<String>,
-    /// Request headers to set, or to remove with `false`. Values may use `{country}`, `{address}`, `{scheme}` and
-    /// `{request_id}`.
+    /// Overrides the site's `request_headers`, header by header.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub request_headers: HeaderSettings,
-    /// Response headers to set, or to remove with `false`.
+    /// Overrides the site's `headers`, header by header.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: HeaderSettings,
-    /// The web origins whose pages may read the responses, or `["*"]` for all.
+    /// Overrides the site's `cors`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cors: Option<Vec<String>>,
-    /// HTML pages for error statuses, such as `404` or `5xx`.
+    /// Overrides the site's `errors`, status by status.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub errors: BTreeMap<String, Content>,
 }

@@ -7,6 +7,7 @@ use settings::network::Network;
 use super::{
     Site,
     field_error::{FieldError, bounded},
+    keys::SHOWN,
 };
 
 /// The switches of a site.
@@ -31,6 +32,7 @@ impl Switches {
 pub struct Maintenance {
     /// Networks whose clients are served as usual.
     #[serde(default)]
+    #[schemars(extend("key" = SHOWN))]
     pub except: Vec<Network>,
 }
 

@@ -4,7 +4,10 @@ use http::Uri;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::field_error::{FieldError, TEXT_BYTES_MAX, paths};
+use super::{
+    field_error::{FieldError, TEXT_BYTES_MAX, paths},
+    keys::{SHOWN, URL},
+};
 use crate::object::manifest::PieceHash;
 
 /// Maximum number of takedowns of a site. Lookups are indexed, but the site is stored and sent as a whole.
@@ -18,21 +21,25 @@ const URL_BYTES_MAX: usize = 8 << 10;
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct Takedown {
-    /// A URL, `http://host/path?query`, or for every host of the site `/path?query`. Without a query, every query of
-    /// the path is meant; with one, only the parameters in the cache key count. The path is normalised before it is
-    /// compared.
+    /// A URL that gets a 451, or `/path?query` for every host of the site. Without a query, it matches every query.
+    /// With one, only the parameters in the cache key count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = URL))]
     pub url: Option<String>,
-    /// A path prefix. Paths are normalised before they are compared.
+    /// A path prefix that gets a 451. Paths are normalised before they are compared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub prefix: Option<String>,
-    /// The content hash, in hex. It is checked on stored objects and on what a peer offers. A body from
-    /// the origin can be checked only once it is complete; a large one is on its way to clients by then.
+    /// The hash of content that gets a 451. A body from the origin is checked only once it is complete, and a large one
+    /// is on its way to clients by then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub hash: Option<String>,
-    /// The reason for the takedown.
+    /// Why the content was taken down. Required.
+    #[schemars(extend("key" = SHOWN))]
     pub reason: String,
-    /// The party that demanded the takedown.
+    /// The party that demanded the takedown. Required.
+    #[schemars(extend("key" = SHOWN))]
     pub by: String,
 }
 

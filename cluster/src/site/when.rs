@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     field_error::{FieldError, bounded, each, is_token},
     headers::{self, HeaderSetting, HeaderSettings},
+    keys::SHOWN,
 };
 
 /// The requests to which a rule applies. A request must match both keys.
@@ -16,11 +17,11 @@ use super::{
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct When {
-    /// Methods; all when absent. `GET` includes `HEAD`.
+    /// Methods, written like `access.methods`. Default: all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub methods: Vec<String>,
-    /// Request headers that must all match: a value, a prefix with `*`, `true` for any value, `false` for none. One
-    /// member of a comma-separated list is enough.
+    /// Request headers, written like `access.headers`. One member of a comma-separated list is enough. Default: all.
     #[serde(skip_serializing_if = "HeaderSettings::is_empty")]
     pub headers: HeaderSettings,
 }

@@ -26,7 +26,7 @@ use axum::{
 use bytes::Bytes;
 use cluster::{
     purge::{Position, Purge, Scope},
-    site::{Site, SiteSet, keys::KEYS},
+    site::{Site, SiteSet, keys::newest_generation},
     wire::{
         CopyVersion, NODE_HEADER, PurgeWait, SITES, SITES_BYTES_MAX, SiteChangeResponse,
         SiteHistory, SiteRollback, SitesPut, SitesPutResponse,
@@ -249,7 +249,9 @@ async fn list(
             let is_first = since.as_ref().is_none_or(String::is_empty);
             if let Some(since) = since {
                 members.insert("hash".into(), now.head().hash.into());
-                if let Some((names, changed)) = now.changes(&since, generation.unwrap_or(KEYS)) {
+                if let Some((names, changed)) =
+                    now.changes(&since, generation.unwrap_or_else(newest_generation))
+                {
                     members.insert("changed".into(), Value::from_iter(names.iter().copied()));
                     sites = changed;
                     sent = Some(names);
@@ -275,7 +277,7 @@ async fn for_generation(
     now: &Arc<Snapshot>,
     generation: Option<u32>,
 ) -> Result<(HeaderValue, Bytes), ApiError> {
-    let filtered = match generation.filter(|generation| *generation < KEYS) {
+    let filtered = match generation.filter(|generation| *generation < newest_generation()) {
         Some(generation) => {
             let now = now.clone();
             // The first request from a node that supports only older site settings serializes all sites, which is slow.

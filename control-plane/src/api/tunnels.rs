@@ -10,8 +10,8 @@ use axum::{
 };
 use cluster::{
     crypto::tunnel::{TunnelSecret, TunnelToken},
-    membership::node::{NodeId, NodeInfo, Role, TUNNELS_SINCE},
-    site::origin::check_tunnel_name,
+    membership::node::{NodeId, NodeInfo, Role},
+    site::{keys::TUNNELS_SINCE, origin::check_tunnel_name},
     wire::Tunnel,
 };
 use schemars::JsonSchema;

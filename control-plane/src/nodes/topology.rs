@@ -103,7 +103,7 @@ impl Topology {
     /// generation of site keys.
     pub(crate) fn lacking_site_keys(&self) -> BTreeMap<NodeId, (Role, u32)> {
         let nodes = self.live.values().map(|located| &*located.node);
-        let older = nodes.filter(|node| node.site_keys < cluster::site::keys::KEYS);
+        let older = nodes.filter(|node| node.site_keys < cluster::site::keys::newest_generation());
         older
             .map(|node| (node.id.clone(), (node.role, node.site_keys)))
             .collect()

@@ -11,7 +11,8 @@ use cluster::{
     object::manifest::{content_hash_of, hash_in_hex},
     replica::{fingerprint, prune_deletions},
     site::{
-        BadSite, Site, SiteMap, keys::KEYS, private_origins::PrivateOrigins, switches::Switches,
+        BadSite, Site, SiteMap, keys::newest_generation, private_origins::PrivateOrigins,
+        switches::Switches,
     },
     wire::{LastChange, LastChanges, SiteAction, SiteVersion},
 };
@@ -212,7 +213,8 @@ impl PreparedSite {
         site.private_origins = allowed_private_origins(record, private).cloned();
         site.set_switches(record.switches.clone());
         site.check()?;
-        let before = (1..KEYS).filter_map(|known| Some((known, site.json_for(known)?)));
+        let before =
+            (1..newest_generation()).filter_map(|known| Some((known, site.json_for(known)?)));
         let json =
             |site: &Site| serde_json::to_vec(site).expect("sites are plain data with text keys");
         Ok(Self {
@@ -456,14 +458,14 @@ impl Snapshot {
     /// Returns the site set as JSON for a node that supports site settings up to `generation`, or `None` if the node
     /// supports all settings in use.
     pub(crate) fn json_for(&self, generation: u32) -> Option<Bytes> {
-        if generation >= KEYS {
+        if generation >= newest_generation() {
             return None;
         }
         let before = self.legacy_json.get_or_init(|| {
             let sites = || self.sites.iter();
             let has =
                 |generation: &u32| sites().any(|site| site.legacy_json.contains_key(generation));
-            let all = (1..KEYS).filter(has).map(|generation| {
+            let all = (1..newest_generation()).filter(has).map(|generation| {
                 let json = set_json(
                     self.version(),
                     sites().map(|site| site.json_for(generation)),
@@ -520,7 +522,7 @@ mod tests {
             sites: vec![site("a"), later],
         };
         assert_eq!(first.json(), serde_json::to_vec(&set).unwrap());
-        assert_eq!(first.json_for(KEYS), None);
+        assert_eq!(first.json_for(newest_generation()), None);
         set.sites[1].http = None;
         let earlier = first.json_for(1).unwrap();
         assert_eq!(serde_json::from_slice::<SiteSet>(&earlier).unwrap(), set);

@@ -32,17 +32,12 @@ use cache::{
     policy::{CacheControl, RequestFacts, Rules, credentials},
     tiers::body_reader::BodyReader,
 };
-use cluster::{
-    membership::node::NodeId,
-    object::key::Key,
-    site::{Site, origin::Origin},
-};
+use cluster::{membership::node::NodeId, object::key::Key, site::origin::Origin};
 use http::{HeaderValue, Method, header};
 use serve::{
     connection::interim_responses::InterimSender,
     visitor::{Visitor, identity::Identity},
 };
-pub use sites::plan::request::{Credentials, PreviousHop, RequestHead};
 use sites::{
     forward,
     plan::{Action, RuleDecisions},
@@ -52,9 +47,11 @@ use sites::{
 use state::{Services, metrics::SiteMetrics, purges::Purges};
 use upstream::{
     http_client::{OnInterim, login::Login},
-    origin::overload::standing::Claim,
+    origin::{SiteOrigins, overload::standing::Claim},
     shield::{protocol::Slice, route::Level},
 };
+
+pub use sites::plan::request::{Credentials, PreviousHop, RequestHead};
 
 /// Maximum gap between the received bytes and the start of a requested range. A range further ahead is fetched
 /// separately, so that the client does not wait for bytes it does not want.
@@ -213,8 +210,8 @@ pub struct Caller {
 
 impl SiteRequest {
     /// Returns the site's configuration.
-    pub fn site(&self) -> &Site {
-        &self.site.config
+    pub fn site(&self) -> &SiteOrigins {
+        &self.site.origins
     }
 
     /// Returns the origins of the request's path.

@@ -416,7 +416,7 @@ impl KeyedRequest<'_> {
             has_requested_bytes: suffices,
             slices,
             holders,
-            shields: admin.upstream.shields.report(site, key),
+            shields: admin.upstream.shields.report(&self.site.origins, key),
             order: peers.compare(site, &candidates),
         }
     }
@@ -480,7 +480,7 @@ impl KeyedRequest<'_> {
             let entry = stored(piece).await;
             let key = key::slice_key(key, piece);
             let holders = admin.upstream.peers.holders(key);
-            let shields = admin.upstream.shields.report(&site.config, self.key);
+            let shields = admin.upstream.shields.report(&site.origins, self.key);
             reports.push(SliceReport {
                 piece,
                 key: key.to_string(),

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use cluster::{placement::origin_label, site::Site};
 use sites::Sites;
 use tokio::time::sleep;
-use upstream::{Upstream, peers::warm_links::WarmLinks};
+use upstream::{Upstream, origin::SiteOrigins, peers::warm_links::WarmLinks};
 
 /// Interval between checks for new sites and changed routes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -37,9 +37,11 @@ pub(crate) async fn run(upstream: Upstream, sites: Arc<ArcSwap<Sites>>) {
 }
 
 /// Returns one site for each origin whose latency is measured.
-fn measured_sites<'a>(upstream: &Upstream, sites: &'a Sites) -> Vec<&'a Site> {
+fn measured_sites<'a>(upstream: &Upstream, sites: &'a Sites) -> Vec<&'a SiteOrigins> {
     let mut labels = upstream.origins.times();
     let is_first =
         |site: &&Site| origin_label(site).is_some_and(|label| labels.remove(&*label).is_some());
-    sites.all().filter(is_first).collect()
+    let first = sites.all().filter(is_first);
+    let compiled = first.filter_map(|site| sites.compiled_site(&site.name));
+    compiled.map(|site| &*site.origins).collect()
 }

@@ -9,7 +9,7 @@ use cluster::{
     site::{
         Site, SiteSet,
         https::{Hsts, PlainHttp},
-        keys::KEYS,
+        keys::newest_generation,
     },
     wire::CONTROL_PLANES,
 };
@@ -334,7 +334,7 @@ async fn nodes_get_only_the_site_keys_that_they_support() {
         (api.http.is_some() && api.hsts.is_some(), tag)
     };
     let first = pulled("/v1/sites", true).await;
-    let newest = pulled(&format!("/v1/sites?keys={KEYS}"), true).await;
+    let newest = pulled(&format!("/v1/sites?keys={}", newest_generation()), true).await;
     let people = pulled("/v1/sites", false).await;
     assert!(!first.0 && newest.0 && people.0);
     assert_ne!(first.1, newest.1);

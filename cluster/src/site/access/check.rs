@@ -12,6 +12,7 @@ use super::{Access, Action, Count};
 use crate::site::{
     field_error::{FieldError, TEXT_BYTES_MAX, bounded, each, header_names},
     headers,
+    keys::SHOWN,
     origin::Origin,
     rules::Pattern,
 };
@@ -57,12 +58,15 @@ pub enum OnError {
 pub struct Remember {
     /// For how long. A sign-out takes effect within this time.
     #[serde(rename = "for")]
+    #[schemars(extend("key" = SHOWN))]
     pub duration: Span,
     /// The cookies that identify a session; a final `*` matches any ending.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub cookies: Vec<Pattern>,
     /// The URLs that one decision covers. Absent: one URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub scope: Option<Scope>,
 }
 

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Access, Addresses};
+use crate::site::keys::SHOWN;
 
 /// Requests that skip one rule. An entry of any list is enough.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -13,9 +14,11 @@ use super::{Access, Addresses};
 pub struct Exceptions {
     /// Networks of the client's address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub addresses: Vec<Addresses>,
     /// Countries of the client's address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(extend("key" = SHOWN))]
     pub countries: Vec<String>,
     /// Parts of `User-Agent`, in any case.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::path::{decoded, encoded};
 
-use crate::site::{content::Content, field_error::FieldError};
+use crate::site::{content::Content, field_error::FieldError, keys::SHOWN};
 
 /// Longest bucket name, region, key ID or secret.
 const VALUE_BYTES_MAX: usize = 256;
@@ -29,9 +29,11 @@ const SERVICE_DOMAINS: [&str; 6] = [
 #[schemars(inline)]
 pub struct Bucket {
     /// The bucket's name.
+    #[schemars(extend("key" = SHOWN))]
     pub bucket: String,
     /// The region that requests are signed for; `us-east-1` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("key" = SHOWN))]
     pub region: Option<String>,
     /// The access key ID; absent for a public bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]

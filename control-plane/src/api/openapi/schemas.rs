@@ -120,12 +120,27 @@ fn merge_variants(schema: &mut Schema) {
     schema.insert("description".to_owned(), description.trim().into());
 }
 
-/// Removes traces of Rust: formats such as `uint`, and the line breaks of doc comments.
+/// Removes traces of Rust and of the manual: formats such as `uint`, the declarations of site keys, and the line breaks
+/// and links of doc comments.
 fn tidy(schema: &mut Schema) {
     schema.remove("format");
+    schema.remove("key");
     if let Some(Value::String(description)) = schema.get_mut("description") {
-        *description = description.replace('\n', " ");
+        *description = without_links(&description.replace('\n', " "));
     }
+}
+
+/// Replaces each `[text](page)` with its text.
+fn without_links(mut rest: &str) -> String {
+    let mut plain = String::new();
+    while let Some((link, after)) = rest.split_once("](")
+        && let Some((before, text)) = link.rsplit_once('[')
+        && let Some((_, after)) = after.split_once(')')
+    {
+        plain.extend([before, text]);
+        rest = after;
+    }
+    plain + rest
 }
 
 fn choices(keyword: Option<&Value>) -> Option<&[Value]> {

@@ -125,7 +125,7 @@ impl SiteRequest {
         if let Some(on_interim) = self.on_interim() {
             request.extensions_mut().insert(on_interim);
         }
-        if let Some(applicant) = Applicant::new(&self.site.config, self.client.claim) {
+        if let Some(applicant) = Applicant::new(&self.site.origins, self.client.claim) {
             request.extensions_mut().insert(applicant);
         }
         request

@@ -90,7 +90,7 @@ async fn fetch(
         request = request.map(|body| continued(body, out.on_interim()));
     }
     request.extensions_mut().insert(out.on_interim());
-    if let Some(applicant) = Applicant::new(&site.config, claim) {
+    if let Some(applicant) = Applicant::new(&site.origins, claim) {
         request.extensions_mut().insert(applicant);
     }
     let when_full = WhenFull::for_response_to(request.method());

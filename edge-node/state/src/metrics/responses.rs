@@ -1,11 +1,21 @@
 //! Counters of responses to visitors, by protocol and by country.
 
-use std::{array, collections::HashMap, sync::{Arc, Mutex, OnceLock}};
+use std::{
+    array,
+    collections::HashMap,
+    sync::{Arc, Mutex, OnceLock},
+};
 
-use serve::{TlsVersion, connection::{country::Country, protocol::{ProtocolVersions, Protocol}}};
 use http::StatusCode;
-use runtime::sync::locked;
 use prometheus::{IntCounter, IntCounterVec};
+use runtime::sync::locked;
+use serve::{
+    TlsVersion,
+    connection::{
+        country::Country,
+        protocol::{Protocol, ProtocolVersions},
+    },
+};
 
 /// Status classes.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use cluster::{
     membership::{node::Role, view::ClusterView},
-    site::{SiteMap, SiteSet, keys::KEYS},
+    site::{SiteMap, SiteSet, keys::newest_generation},
     wire::{self, CopyVersion, StoredSiteSet},
 };
 use runtime::conditions::Condition;
@@ -226,7 +226,8 @@ async fn pull_since(
     // Without `keys`, a control plane assumes that this node runs the first preview release. Control planes of that
     // release ignore the parameter, and all earlier ones ignore `identity` and `since`.
     let since = &before.hash;
-    let path = format!("{}?keys={KEYS}&identity=true&since={since}", wire::SITES);
+    let keys = newest_generation();
+    let path = format!("{}?keys={keys}&identity=true&since={since}", wire::SITES);
     planes
         .document(&path, copy, wire::SITES_BYTES_MAX, validate)
         .await

@@ -5,7 +5,11 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use cluster::site::{Site, origin::Origin};
+use cluster::{
+    membership::{node::NodeInfo, view::ClusterView},
+    placement,
+    site::{Site, origin::Origin},
+};
 
 use crate::http_client::{Destination, Pool};
 
@@ -13,6 +17,8 @@ use crate::http_client::{Destination, Pool};
 pub struct SiteOrigins {
     site: Arc<Site>,
     endpoints: Vec<Arc<Endpoint>>,
+    /// The result of [`Site::required_generation`].
+    generation: OnceLock<u32>,
 }
 
 runtime::debug_by_name!(SiteOrigins);
@@ -37,6 +43,7 @@ impl SiteOrigins {
             .map(|origin| Arc::new(Endpoint::new(&site, origin)));
         Self {
             endpoints: endpoints.collect(),
+            generation: OnceLock::new(),
             site,
         }
     }
@@ -50,6 +57,15 @@ impl SiteOrigins {
     pub fn can_tell_visitors_apart(&self) -> bool {
         let mut origins = self.origins.iter();
         origins.any(|origin| origin.s3.is_none() && origin.folder.is_none())
+    }
+
+    /// Returns the nodes that can be shields or relays of the site.
+    pub(crate) fn nodes_in<'a>(
+        &self,
+        view: &'a ClusterView,
+    ) -> impl Iterator<Item = &'a NodeInfo> + use<'a> {
+        let generation = self.generation.get_or_init(|| self.required_generation());
+        placement::nodes_for(view, self, *generation)
     }
 
     /// Returns the endpoints, in the order of the site's origins.

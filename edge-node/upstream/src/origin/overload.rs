@@ -47,6 +47,7 @@ use self::{
     scheduler::{Demand, Ending, QueueVerdict},
     standing::Claim,
 };
+use super::SiteOrigins;
 
 /// The shortest time between two requests that are reported although they are no pages, and their origin has no declared
 /// workers. They show which URLs take its time, and how many workers it has at least.
@@ -56,7 +57,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug)]
 pub struct Applicant {
     /// The site with its own origins, which determine the edges that make the last hop.
-    site: Arc<Site>,
+    site: Arc<SiteOrigins>,
     pub(crate) claim: Claim,
     /// A channel that closes once nobody wants the response. The request then leaves the queue.
     pub wanted: Option<watch::Receiver<()>>,
@@ -64,7 +65,7 @@ pub struct Applicant {
 
 impl Applicant {
     /// Returns `None` if `site` has no overload protection.
-    pub fn new(site: &Arc<Site>, claim: Option<Claim>) -> Option<Self> {
+    pub fn new(site: &Arc<SiteOrigins>, claim: Option<Claim>) -> Option<Self> {
         site.has_overload_protection().then(|| Self {
             site: site.clone(),
             claim: claim.unwrap_or_default(),
@@ -156,7 +157,7 @@ impl Protection {
     /// Waits at the first owner that works, or else at this edge.
     async fn wait(
         &self,
-        site: &Site,
+        site: &SiteOrigins,
         id: QueueId,
         demand: &Demand,
     ) -> Option<(Turn, QueueVerdict)> {

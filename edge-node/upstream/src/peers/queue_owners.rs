@@ -4,29 +4,29 @@ use std::{io, time::Duration};
 
 use async_trait::async_trait;
 use cluster::{
-    membership::node::{NodeId, SHARED_QUEUES_SINCE},
+    membership::node::NodeId,
     object::key::Key,
     placement::{self, SHIELDS_TRIED_MAX},
-    site::Site,
+    site::keys::SHARED_QUEUES_SINCE,
     timeouts, wire,
 };
 use runtime::net::BoxStream;
 
 use super::Peers;
-use crate::origin::overload::Owners;
+use crate::origin::{SiteOrigins, overload::Owners};
 
 #[async_trait]
 impl Owners for Peers {
     /// The order depends only on gossip, so all edges agree. Edges near the origin come first, because they send it most
     /// requests.
-    fn preferred(&self, site: &Site, key: Key) -> Vec<NodeId> {
+    fn preferred(&self, site: &SiteOrigins, key: Key) -> Vec<NodeId> {
         if !self.is_enabled() {
             return Vec::new();
         }
         let view = self.view();
         let label = placement::origin_label(site).unwrap_or_default();
-        let able = view
-            .nodes_for(site)
+        let able = site
+            .nodes_in(&view)
             .filter(|node| node.site_keys >= SHARED_QUEUES_SINCE);
         let order = placement::order(key, placement::near_origin(&label, able));
         let before_me = order

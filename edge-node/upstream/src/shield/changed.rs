@@ -3,12 +3,10 @@
 
 use std::collections::HashSet;
 
-use cluster::{
-    membership::node::NodeId, object::key::Key, placement::SHIELDS_TRIED_MAX, site::Site,
-};
+use cluster::{membership::node::NodeId, object::key::Key, placement::SHIELDS_TRIED_MAX};
 
 use super::Shields;
-use crate::peers::advertises;
+use crate::{origin::SiteOrigins, peers::advertises};
 
 /// Maximum number of nodes to notify of one change, shields and holders together: half of
 /// [`SUBSCRIPTIONS_MAX`](crate::peers::digests::wanted::SUBSCRIPTIONS_MAX), the number of digests kept here. Nodes that miss
@@ -34,7 +32,7 @@ impl Shields {
     /// up to [`NOTIFIED_MAX`].
     pub fn nodes_to_notify(
         &self,
-        site: &Site,
+        site: &SiteOrigins,
         key: Key,
         concerns_all: bool,
     ) -> Vec<(NodeId, String)> {

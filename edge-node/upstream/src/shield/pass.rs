@@ -37,7 +37,7 @@ use crate::{
         login::{self, Login},
     },
     origin::{
-        OriginBody, OriginError, OwnUrls, hold_slot, is_event_stream,
+        OriginBody, OriginError, OwnUrls, SiteOrigins, hold_slot, is_event_stream,
         overload::{Applicant, standing::Claim},
         queue::OriginSlot,
         wants_event_stream,
@@ -97,7 +97,7 @@ impl Shields {
     /// Returns the relay for `request`, if one is faster than the direct route and has a warm link. Logins belong to one
     /// origin connection, and WebDAV headers depend on the origin that is chosen, and gRPC calls have no
     /// timeouts, so such requests have none.
-    pub fn relay(&self, site: &Site, request: &Request<Body>) -> Option<Relay> {
+    pub fn relay(&self, site: &SiteOrigins, request: &Request<Body>) -> Option<Relay> {
         let pool = &self.peers.client().ok()?.pool;
         let view = self.peers.view();
         let relays = self.routes(&view, site)?.relays();

@@ -4,7 +4,7 @@ use cluster::{
     membership::node::{NodeId, NodeInfo, UNREACHABLE_MS},
     object::key::Key,
     placement::{self, routes::Routes},
-    site::{Site, rules::Shield},
+    site::rules::Shield,
 };
 use serde::Serialize;
 
@@ -12,10 +12,11 @@ use super::{
     Shields,
     route::{Level, ShieldRoute, ShieldTarget},
 };
+use crate::origin::SiteOrigins;
 
 impl Shields {
     /// Returns the shields of `key` with reasons, for operators.
-    pub fn report(&self, site: &Site, key: Key) -> ShieldsReport {
+    pub fn report(&self, site: &SiteOrigins, key: Key) -> ShieldsReport {
         let me = self.peers.me();
         let view = self.peers.view();
         let [region, cluster] = self.shields_of(&view, site, key);

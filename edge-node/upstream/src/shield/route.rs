@@ -12,11 +12,12 @@ use cluster::{
     },
     object::key::Key,
     placement::{self, SHIELDS_TRIED_MAX, routes::Routes},
-    site::{Site, rules::Shield},
+    site::rules::Shield,
 };
 use serde::Serialize;
 
 use super::Shields;
+use crate::origin::SiteOrigins;
 
 /// The level of a request in the shield hierarchy, or the highest level that a fill uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -144,7 +145,7 @@ pub fn steps(
 
 impl Shields {
     /// Returns the shields that this node tries in order for `key`, before the origin, to serve a request of `level`.
-    pub fn route(&self, site: &Site, key: Key, level: Level) -> ShieldRoute {
+    pub fn route(&self, site: &SiteOrigins, key: Key, level: Level) -> ShieldRoute {
         let peers = &self.peers;
         if !self.is_enabled || !peers.is_enabled() || level <= Level::ClusterNext {
             return ShieldRoute::new();
@@ -170,28 +171,32 @@ impl Shields {
     }
 
     /// Returns the measured routes to the origin of `site`, if it has `shield = "auto"`.
-    pub(super) fn routes<'a>(&self, view: &'a ClusterView, site: &Site) -> Option<Routes<'a>> {
+    pub(super) fn routes<'a>(
+        &self,
+        view: &'a ClusterView,
+        site: &SiteOrigins,
+    ) -> Option<Routes<'a>> {
         let is_routed = self.is_enabled && site.shield() == Shield::Auto;
         let me = view.node(self.peers.me()).filter(|_| is_routed)?;
-        let nodes = view.nodes_for(site);
+        let nodes = site.nodes_in(view);
         let label = placement::origin_label(site)?;
         let routes = |distance: &dyn Fn(&NodeId) -> _| Routes::new(me, nodes, &label, distance);
         Some((self.peers.health().with_distances(routes)).with_tunnel(site.has_tunnel()))
     }
 
     /// Returns the edges that make the last hop from this node to the origin of `site`, which may include this node.
-    pub fn last_hops(&self, site: &Site) -> Vec<NodeId> {
+    pub fn last_hops(&self, site: &SiteOrigins) -> Vec<NodeId> {
         let view = self.peers.view();
         let nodes = match self.routes(&view, site) {
             Some(routes) => routes.last_hops().iter().map(|hop| hop.node).collect(),
-            None => placement::near_origin(&site.name, view.nodes_for(site)),
+            None => placement::near_origin(&site.name, site.nodes_in(&view)),
         };
         nodes.into_iter().map(|node| node.id.clone()).collect()
     }
 
     /// Checks whether this node should send an uncacheable request of the edge `requester` to the origin, because it is
     /// clearly nearer.
-    pub fn relays_for(&self, site: &Site, requester: &NodeId) -> bool {
+    pub fn relays_for(&self, site: &SiteOrigins, requester: &NodeId) -> bool {
         let view = self.peers.view();
         self.routes(&view, site)
             .is_some_and(|routes| routes.is_relay_for(requester))
@@ -201,10 +206,10 @@ impl Shields {
     pub(super) fn shields_of<'a>(
         &self,
         view: &'a ClusterView,
-        site: &Site,
+        site: &SiteOrigins,
         key: Key,
     ) -> [Vec<&'a NodeInfo>; 2] {
-        let nodes = || view.nodes_for(site);
+        let nodes = || site.nodes_in(view);
         let region = view.node(self.peers.me()).map_or("", |me| &me.region);
         match site.shield() {
             Shield::Auto => self
@@ -231,6 +236,8 @@ mod tests {
     use http_body_util::Full;
     use hyper::body::Incoming;
     use tokio::sync::watch;
+
+    use cluster::site::Site;
 
     use super::*;
     use crate::{
@@ -369,6 +376,10 @@ mod tests {
         upstream("edge-1".parse().unwrap(), view, events).shields
     }
 
+    fn resolved(site: &Site) -> SiteOrigins {
+        SiteOrigins::new(Arc::new(site.clone()))
+    }
+
     #[tokio::test]
     async fn route_has_regional_shields_before_cluster_shields() {
         let mut nodes: Vec<_> = (1..=3)
@@ -382,20 +393,24 @@ mod tests {
         for number in 0..200_u64 {
             let key = Key::of(&[&number.to_le_bytes()]);
             site.shield = Some(Shield::Region);
-            let region = shields.route(&site, key, Level::Client);
+            let region = shields.route(&resolved(&site), key, Level::Client);
             let all = |route: &ShieldRoute, ids: &[&str]| {
                 route.iter().all(|h| ids.contains(&h.id.as_str()))
             };
             assert!(all(&region, &["edge-2", "edge-3"]), "{region:?}");
             own += usize::from(region.is_empty());
             site.shield = Some(Shield::Cluster);
-            let cluster = shields.route(&site, key, Level::Client);
+            let cluster = shields.route(&resolved(&site), key, Level::Client);
             far += usize::from(cluster.iter().any(|shield| shield.level == Level::Cluster));
-            let report = shields.report(&site, key);
+            let report = shields.report(&resolved(&site), key);
             assert_eq!((report.region.len(), report.cluster.len()), (3, 5));
             assert_eq!(report.asked, cluster);
             site.shield = Some(Shield::None);
-            assert!(shields.route(&site, key, Level::Client).is_empty());
+            assert!(
+                shields
+                    .route(&resolved(&site), key, Level::Client)
+                    .is_empty()
+            );
         }
         // This node is the shield for about a third of the keys; for about half, the cluster's shield is in the other
         // region.
@@ -430,11 +445,13 @@ mod tests {
             let shield = node("edge-2", "", &server.address());
             let shields = shields(vec![node("edge-1", "", ""), shield], events.clone());
             let site = Site::new("www", &["www.test"], &["http://origin.test"]);
-            let key = (0..)
-                .map(Key)
-                .find(|key| !shields.route(&site, *key, Level::Client).is_empty());
+            let key = (0..).map(Key).find(|key| {
+                !shields
+                    .route(&resolved(&site), *key, Level::Client)
+                    .is_empty()
+            });
             let key = key.unwrap();
-            let route = shields.route(&site, key, Level::Client);
+            let route = shields.route(&resolved(&site), key, Level::Client);
             let headers = HeaderMap::new();
             let wanted = ShieldRequest {
                 key,

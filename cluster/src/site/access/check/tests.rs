@@ -1,6 +1,6 @@
 use crate::site::{
     Site,
-    keys::{CHECKS_SINCE, KEYS},
+    keys::{CHECKS_SINCE, newest_generation},
 };
 
 const SERVICE: &str = "service = 'http://10.0.0.9:4180/oauth2/auth'";
@@ -104,7 +104,7 @@ fn rules_that_protect_less_than_they_seem_to_get_a_warning() {
 #[test]
 fn older_nodes_get_a_site_that_denies_everything() {
     let site = site(SERVICE);
-    assert_eq!(site.required_key(KEYS), None);
+    assert_eq!(site.required_key(newest_generation()), None);
     for generation in 1..CHECKS_SINCE {
         let older: Site = serde_json::from_slice(&site.json_for(generation).unwrap()).unwrap();
         assert_eq!(

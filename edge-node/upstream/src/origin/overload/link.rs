@@ -9,7 +9,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{membership::node::NodeId, object::key::Key, site::Site};
+use cluster::{membership::node::NodeId, object::key::Key};
 use runtime::{net::BoxStream, sync::locked};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -22,6 +22,7 @@ use super::{
     queues::{QueueId, Queues},
     scheduler::{Demand, Ending, QueueVerdict, RECOVERY},
 };
+use crate::origin::SiteOrigins;
 
 /// Maximum number of requests on a link. Further ones go to the next owner.
 const REQUESTS_MAX: usize = 32_768;
@@ -32,7 +33,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 #[async_trait]
 pub(crate) trait Owners: Send + Sync {
     /// Returns the edges that come before this one as the owner of the queue `key`, best first.
-    fn preferred(&self, site: &Site, key: Key) -> Vec<NodeId>;
+    fn preferred(&self, site: &SiteOrigins, key: Key) -> Vec<NodeId>;
     fn round_trip(&self, owner: &NodeId) -> Duration;
     /// Returns the time without a heartbeat after which a link has failed.
     fn silence_max(&self) -> Duration;

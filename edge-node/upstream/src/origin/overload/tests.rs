@@ -23,7 +23,7 @@ struct Wire {
 
 #[async_trait]
 impl Owners for Wire {
-    fn preferred(&self, _: &Site, _: Key) -> Vec<NodeId> {
+    fn preferred(&self, _: &SiteOrigins, _: Key) -> Vec<NodeId> {
         self.owner
             .iter()
             .map(|_| "owner".parse().unwrap())
@@ -78,7 +78,7 @@ fn applicant(standing: standing::Standing, is_page: bool) -> Applicant {
         is_page,
         ..Claim::default()
     };
-    Applicant::new(&Arc::new(site), Some(claim)).unwrap()
+    Applicant::new(&Arc::new(SiteOrigins::new(site.into())), Some(claim)).unwrap()
 }
 
 fn reader() -> Applicant {

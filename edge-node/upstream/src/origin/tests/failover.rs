@@ -119,7 +119,7 @@ async fn the_first_response_is_used_if_the_next_origin_gives_no_turn() {
     backup(&mut fixture, 1);
     fixture.site.origin_workers = Some(1);
     fixture.site.failover = vec!["503".parse().unwrap()];
-    let site = Arc::new(fixture.site.clone());
+    let site = Arc::new(SiteOrigins::new(fixture.site.clone().into()));
     let mut applicant = Applicant::new(&site, None).unwrap();
     let mut request = get("/");
     let origins = &fixture.origins;
