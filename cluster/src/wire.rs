@@ -151,6 +151,12 @@ pub const JOIN: &str = "/v1/join";
 /// response to that request, as a document with a MAC.
 pub const ENVELOPES: &str = "/v1/letters";
 
+/// Maximum size of a header block, from origins and between nodes: the default for requests, and fixed for responses.
+/// Shops with many cookies need 96 KiB.
+pub const HEAD_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of headers in a message; the same limit as in the manifest of a stored object.
+pub const HEADER_COUNT_MAX: usize = crate::object::manifest::STORED_HEADERS_MAX;
+
 /// The recipient name in signed requests to a control plane, whose sender knows only the control plane's URL.
 pub const CONTROL_PLANES: &str = "control-planes";
 

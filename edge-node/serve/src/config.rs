@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use cluster::wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{
@@ -10,7 +11,6 @@ use settings::{
     quantity::{Bytes, Span},
     require, require_range,
 };
-use upstream::http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 /// Maximum of `limits.fills`: each fill needs a task and a table entry.
 pub const FILLS_MAX: usize = 1 << 20;

@@ -10,6 +10,7 @@ pub(crate) mod response_headers;
 pub(crate) mod responses;
 
 use std::{
+    any::Any,
     convert::Infallible,
     net::{IpAddr, SocketAddr},
     sync::{
@@ -25,7 +26,6 @@ use http::{Request, Version};
 use runtime::{clients::ConnectionGuard, net::BoxStream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use upstream::http_client::login::Login;
 
 use self::{
     framing::Flaw,
@@ -135,8 +135,9 @@ impl OpenedConnection {
 pub struct Connection {
     /// The addresses and TLS state.
     pub arrival: ConnectionInfo,
-    /// The origin login bound to this connection, if its visitor has started one.
-    pub login: Login,
+    /// The origin login bound to this connection, once its visitor has started one. From then on, any response may
+    /// depend on it. Only the handler knows its type.
+    pub login: OnceLock<Box<dyn Any + Send + Sync>>,
     /// The country of the connection's last visitor.
     pub country: LastCountry,
     /// The node at the other end, if the connection is a link.
@@ -264,7 +265,7 @@ impl Connection {
     pub(super) fn new(arrival: ConnectionInfo) -> Self {
         Self {
             arrival,
-            login: Login::default(),
+            login: OnceLock::new(),
             country: LastCountry::default(),
             node: None,
             is_admitted: AtomicBool::new(false),

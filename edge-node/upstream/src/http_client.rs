@@ -31,7 +31,11 @@ mod warm;
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use cluster::{link::Links, tls::client::Connector};
+use cluster::{
+    link::Links,
+    tls::client::Connector,
+    wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX},
+};
 use http::{HeaderMap, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Empty, combinators::UnsyncBoxBody};
@@ -60,15 +64,10 @@ pub(crate) use self::{
     upload::{WithheldBody, expects_continue},
     warm::WarmStream,
 };
+
 pub use self::{
     error::Fault, http2::tenant::CallClient, idle_timeout::with_idle_timeout, upload::OnInterim,
 };
-
-/// Maximum size of a header block, from origins and between nodes: the default for requests, and fixed for responses.
-/// Shops with many cookies need 96 KiB.
-pub const HEAD_BYTES_MAX: usize = 128 << 10;
-/// Maximum number of headers in a message; the same limit as in the manifest of a stored object.
-pub const HEADER_COUNT_MAX: usize = cluster::object::manifest::STORED_HEADERS_MAX;
 
 /// Read buffer limit for response headers. A slightly larger header block may pass, depending on how it arrives, so the
 /// size of origin responses is checked again later.

@@ -96,7 +96,7 @@ impl FastProxy {
     fn is_plain(&self, request: &Request<impl http_body::Body>, connection: &Connection) -> bool {
         let headers = request.headers();
         request.version() >= Version::HTTP_2
-            && !connection.login.has_begun()
+            && connection.login.get().is_none()
             && matches!(*request.method(), Method::GET | Method::HEAD)
             && request.body().is_end_stream()
             && headers.len() <= self.proxy.state.head_fields_max

@@ -71,7 +71,7 @@ impl Session for FastSession {
         let fast = &self.fast;
         let connection = &self.connection;
         self.received = RequestTime::now(&fast.services().clock);
-        if connection.login.has_begun() || acme::may_be_challenge(request.target) {
+        if connection.login.get().is_some() || acme::may_be_challenge(request.target) {
             return None;
         }
         let visitor = self.visitors.of(request.host, request);

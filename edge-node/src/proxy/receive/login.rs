@@ -21,14 +21,13 @@ impl Proxy {
         headers: &HeaderMap,
     ) -> Option<Login> {
         if !login::is_login_request(headers) {
-            let login = &connection.login;
-            return login.has_begun().then(|| login.clone());
+            return connection.login.get()?.downcast_ref().cloned();
         }
         let is_direct = visitors.has_one_visitor()
             && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
         if is_direct {
-            connection.login.begin();
-            return Some(connection.login.clone());
+            let login = connection.login.get_or_init(|| Box::new(Login::pinned()));
+            return login.downcast_ref().cloned();
         }
         let proxy = connection.arrival.from.ip();
         if self

@@ -83,7 +83,7 @@ impl Pool {
         response_headers: &HeaderMap,
     ) -> Option<Box<Lease>> {
         match login {
-            Some(login) if login.has_begun() => {
+            Some(login) if login.is_pinned() => {
                 link.idled = Some((Duration::ZERO, true));
                 link.driver.detach();
                 login.keep(to.key.clone(), link);

@@ -2,10 +2,7 @@
 //! requests on that connection as logged in. On a shared connection, the next visitor would be logged in as well. So
 //! each visitor with such a login gets its own connection to the origin, for as long as the visitor's connection lives.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::{Arc, Mutex};
 
 use http::{HeaderMap, header};
 use tokio::sync::MutexGuard;
@@ -47,7 +44,7 @@ pub struct Login(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    started: AtomicBool,
+    is_pinned: bool,
     /// Held while a request is being sent: over HTTP/2, a visitor sends several at once.
     send_lock: tokio::sync::Mutex<()>,
     reserved: Mutex<Option<ReservedConnection>>,
@@ -62,15 +59,17 @@ struct ReservedConnection {
 runtime::debug_by_name!(Login);
 
 impl Login {
-    /// Pins all further requests on the visitor's connection to the reserved connection.
-    pub fn begin(&self) {
-        self.0.started.store(true, Ordering::Release);
+    /// Creates the login of a visitor's connection, which pins all its further requests to the reserved connection.
+    pub fn pinned() -> Self {
+        Self(Arc::new(Inner {
+            is_pinned: true,
+            ..Inner::default()
+        }))
     }
 
-    /// Checks whether an NTLM or Negotiate login has started on the visitor's connection. If so, any origin response
-    /// may depend on the login, whatever the request contains.
-    pub fn has_begun(&self) -> bool {
-        self.0.started.load(Ordering::Acquire)
+    /// Checks whether the login belongs to a visitor's connection, and not only to one request.
+    pub(super) fn is_pinned(&self) -> bool {
+        self.0.is_pinned
     }
 
     /// Waits until no other request is being sent on the connection. The caller sets the deadline.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use cluster::{
     object::{integrity::Check, key::Key},
     site::Site,
+    wire::HEAD_BYTES_MAX,
 };
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::{
@@ -37,8 +38,7 @@ use super::{
 use crate::{
     events::Events,
     http_client::{
-        Fault, HEAD_BYTES_MAX, IdleTimer, IncomingBody, ReadOutcome, WithheldBody, body_fault,
-        error_chain,
+        Fault, IdleTimer, IncomingBody, ReadOutcome, WithheldBody, body_fault, error_chain,
     },
 };
 

@@ -6,7 +6,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cluster::{crypto::tunnel::TunnelSecret, site::credentials::OriginHeader};
+use cluster::{
+    crypto::tunnel::TunnelSecret,
+    site::credentials::OriginHeader,
+    wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX},
+};
 use futures_util::FutureExt as _;
 use http::header::CONTENT_LENGTH;
 use http_body::Frame;
@@ -21,10 +25,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{
-    http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX},
-    scripted::{RecordedEvents, ScriptedServer, pending, read_head},
-};
+use crate::scripted::{RecordedEvents, ScriptedServer, pending, read_head};
 
 const KEY: Key = Key(7);
 
