@@ -6,6 +6,7 @@
 //! Clients never get a slice as such. This module joins slices in order, as long as they are certainly of one version
 //! (RFC 9110 §13.1.5, RFC 9111 §3.4). Otherwise the rest of the range comes from the origin in one request.
 
+mod collector;
 pub(crate) mod first_range;
 mod rest;
 pub(crate) mod unreadable;

@@ -32,7 +32,11 @@ use cache::{
     policy::{CacheControl, RequestFacts, Rules, credentials},
     tiers::body_reader::BodyReader,
 };
-use cluster::{membership::node::NodeId, object::key::Key, site::origin::Origin};
+use cluster::{
+    membership::node::NodeId,
+    object::key::Key,
+    site::{Site, origin::Origin},
+};
 use http::{HeaderValue, Method, header};
 use serve::{
     connection::interim_responses::InterimSender,

@@ -1,7 +1,6 @@
 //! Slices from peers that hold the whole file. Each is verified against the file's manifest.
 
 use std::{
-    collections::BTreeMap,
     ops::Range,
     sync::{Arc, Mutex},
 };
@@ -10,13 +9,20 @@ use bytes::Bytes;
 use cache::{
     deliver::range::{self, Ranges},
     entry::{Head, Provenance},
+    memory::budget::Share,
     policy::validator,
 };
-use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
+use cluster::{
+    membership::node::NodeId,
+    object::manifest::{PIECE_BYTES, PieceHash},
+};
 use http::{StatusCode, header};
 use runtime::{request_error::ServeError, sync::locked};
 use tokio::sync::oneshot;
-use upstream::peers::selection::{Candidate, HOLDERS_TRIED_MAX};
+use upstream::peers::{
+    PieceStream,
+    selection::{Candidate, HOLDERS_TRIED_MAX},
+};
 
 use super::{
     End, Fill,
@@ -27,13 +33,20 @@ use crate::{
     fetcher::from_nodes::trusted,
     request::{
         SiteRequest,
-        peer_file::PeerFile,
+        peer_file::{ArrivingPieces, PeerFile},
         slice::{self, RangeMode},
     },
 };
 
 /// Holders take turns if their round trips exceed the best one's by at most this much.
 const NEAR_MS: f64 = 25.0;
+
+/// The piece that a holder has sent with the manifest.
+struct FirstPiece {
+    holder: NodeId,
+    hash: PieceHash,
+    bytes: Bytes,
+}
 
 impl Fill {
     /// Checks whether slices of the file with this `head` can serve the request's range.
@@ -77,28 +90,11 @@ impl Fill {
             .insert(header::CONTENT_LENGTH, copy.object.manifest.length.into());
         cache.adopt_version(whole.object.key, &record).await;
 
-        let mut stream = copy.object.pieces;
-        let mut senders = Vec::new();
-        let mut arriving = BTreeMap::new();
-        for piece in stream.position()..stream.end() {
-            let Some(memory) = cache.budget().slices.reserve(PIECE_BYTES as u64) else {
-                break;
-            };
-            let (sender, receiver) = oneshot::channel();
-            senders.push(sender);
-            arriving.insert(piece, (receiver, memory));
-        }
         let _ = peer_file.set(PeerFile {
             head: copy.head,
             manifest: Arc::new(copy.object.manifest),
             sender,
-            arriving: Mutex::new(arriving),
-        });
-        tokio::spawn(async move {
-            for sender in senders {
-                sender.send(stream.next().await?.ok()?).ok()?;
-            }
-            Some(())
+            arriving: Mutex::new(read_ahead(copy.object.pieces, &cache.budget().slices)),
         });
     }
 
@@ -112,35 +108,50 @@ impl Fill {
         piece: u32,
         holders: &[Candidate],
     ) -> Result<Option<End>, ServeError> {
-        let mut first = None;
-        let mut first_hash = None;
-        if self.peer_file().is_none() {
-            let bytes = slice::bytes_of(piece, u64::MAX);
-            let whole = whole_request(&self.request, bytes, self.fetcher.services.now());
-            let copy = self.find_peer_copy(&whole, holders).await?;
-            let Some(mut copy) = copy.filter(|copy| copy.head.status == StatusCode::OK) else {
-                return Ok(None);
-            };
-            let position = copy.object.pieces.position() as usize;
-            first_hash = copy.object.manifest.pieces.get(position).copied();
-            let bytes = copy.object.pieces.next().await.and_then(Result::ok);
-            first = bytes.map(|bytes| (copy.holders[0].id.clone(), bytes));
-            self.use_for_slices(&whole, copy).await;
-        }
+        let first = match self.peer_file() {
+            Some(_) => None,
+            None => self.find_peer_file(piece, holders).await?,
+        };
         let Some(file) = self.peer_file().filter(|file| self.is_current(&file.head)) else {
             return Ok(None);
         };
-        // Another slice may have found another version meanwhile.
-        let hash = file.manifest.pieces.get(piece as usize);
-        let found = match first.filter(|_| first_hash.as_ref() == hash) {
-            None if hash.is_some() => self.piece_of(file, piece, holders).await,
-            first => first,
+        let Some(hash) = file.manifest.pieces.get(piece as usize) else {
+            return Ok(None);
+        };
+        // The fill of another slice may have found another version meanwhile.
+        let found = match first.filter(|first| first.hash == *hash) {
+            Some(first) => Some((first.holder, first.bytes)),
+            None => self.piece_of(file, piece, holders).await,
         };
         Ok(found.map(|(holder, bytes)| {
             let length = file.manifest.length;
             let head = (file.head.clone()).map(|whole| slice::head_of(whole, piece, length));
             let body = ObjectBody::UnsignedSlice(bytes);
             End::Store(Object::new(head, Provenance::Peer(holder), body))
+        }))
+    }
+
+    /// Looks for a copy of the whole file, and makes it the source of slices. Returns `piece` if that came with it.
+    async fn find_peer_file(
+        &mut self,
+        piece: u32,
+        holders: &[Candidate],
+    ) -> Result<Option<FirstPiece>, ServeError> {
+        let bytes = slice::bytes_of(piece, u64::MAX);
+        let whole = whole_request(&self.request, bytes, self.fetcher.services.now());
+        let copy = self.find_peer_copy(&whole, holders).await?;
+        let Some(mut copy) = copy.filter(|copy| copy.head.status == StatusCode::OK) else {
+            return Ok(None);
+        };
+        let position = copy.object.pieces.position() as usize;
+        let hash = copy.object.manifest.pieces.get(position).copied();
+        let bytes = copy.object.pieces.next().await.and_then(Result::ok);
+        let holder = copy.holders[0].id.clone();
+        self.use_for_slices(&whole, copy).await;
+        Ok(hash.zip(bytes).map(|(hash, bytes)| FirstPiece {
+            holder,
+            hash,
+            bytes,
         }))
     }
 
@@ -155,6 +166,7 @@ impl Fill {
                 .is_newer(request, &head.headers, head.as_of, "peer")
     }
 
+    /// Returns a piece and its sender: one that is already arriving, or else from a holder.
     async fn piece_of(
         &self,
         file: &PeerFile,
@@ -168,15 +180,8 @@ impl Fill {
             return Some((file.sender.clone(), bytes));
         }
         let services = &self.fetcher.services;
-        let mut holders =
-            trusted(holders, services.cache.distrusted(), services.now()).into_owned();
-        let near_ms = holders.first()?.round_trip_ms + NEAR_MS;
-        let near = holders
-            .iter()
-            .take_while(|holder| holder.round_trip_ms <= near_ms)
-            .count();
-        holders[..near].rotate_left((piece as usize).checked_rem(near)?);
-        for holder in holders.into_iter().take(HOLDERS_TRIED_MAX) {
+        let holders = trusted(holders, services.cache.distrusted(), services.now());
+        for holder in in_turn(piece, holders.into_owned()) {
             let id = holder.id.clone();
             let mut fetch = services.upstream.transfers.gather(
                 self.request.object_key(),
@@ -192,6 +197,39 @@ impl Fill {
         }
         None
     }
+}
+
+/// Receives the pieces of `stream` in the background, as many as `budget` has memory for.
+fn read_ahead(mut stream: PieceStream, budget: &Share) -> ArrivingPieces {
+    let mut senders = Vec::new();
+    let mut arriving = ArrivingPieces::new();
+    for piece in stream.position()..stream.end() {
+        let Some(memory) = budget.reserve(PIECE_BYTES as u64) else {
+            break;
+        };
+        let (sender, receiver) = oneshot::channel();
+        senders.push(sender);
+        arriving.insert(piece, (receiver, memory));
+    }
+    tokio::spawn(async move {
+        for sender in senders {
+            sender.send(stream.next().await?.ok()?).ok()?;
+        }
+        Some(())
+    });
+    arriving
+}
+
+/// Returns the holders to try for `piece`. The nearest ones take turns at being the first.
+fn in_turn(piece: u32, mut holders: Vec<Candidate>) -> Vec<Candidate> {
+    let near_ms = holders.first().map_or(0.0, |best| best.round_trip_ms) + NEAR_MS;
+    let near = holders
+        .iter()
+        .take_while(|holder| holder.round_trip_ms <= near_ms)
+        .count();
+    holders[..near].rotate_left(piece as usize % near.max(1));
+    holders.truncate(HOLDERS_TRIED_MAX);
+    holders
 }
 
 /// Returns the request for these `bytes` of the file that `slice` belongs to.

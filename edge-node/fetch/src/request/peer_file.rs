@@ -19,6 +19,8 @@ pub(crate) struct PeerFile {
     pub(crate) manifest: Arc<Manifest>,
     /// The peer that sent the manifest.
     pub(crate) sender: NodeId,
-    /// The pieces that follow the manifest in its response, each with its memory.
-    pub(crate) arriving: Mutex<BTreeMap<u32, (oneshot::Receiver<Bytes>, Reservation)>>,
+    pub(crate) arriving: Mutex<ArrivingPieces>,
 }
+
+/// The pieces that follow a manifest in its response, each with its memory.
+pub(crate) type ArrivingPieces = BTreeMap<u32, (oneshot::Receiver<Bytes>, Reservation)>;
