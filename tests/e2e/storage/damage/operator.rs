@@ -164,7 +164,12 @@ impl Operator {
             ]
             .iter()
             .any(|words| text.contains(words));
-            if is_caused_by_test || problem["kind"] != "bad" && !text.contains("secret") {
+            // On loopback, a refusal outlasts its cause, and counts for the stopped edges, which have the same address.
+            let is_outdated = problem["id"] == "older-secret" && self.refused_edge().is_none();
+            if is_caused_by_test
+                || is_outdated
+                || problem["kind"] != "bad" && !text.contains("secret")
+            {
                 continue;
             }
             // The address of the control plane never changes here.
