@@ -47,7 +47,7 @@ class SearchEngines(unittest.TestCase):
 
     def refresh(self, published, *options):
         self.published.write_text(published)
-        return subprocess.run([ROOT / "cluster/data/refresh-search-engines.py", self.file, *options], capture_output=True, text=True)
+        return subprocess.run([ROOT / "common/site/data/refresh-search-engines.py", self.file, *options], capture_output=True, text=True)
 
     def test_published_networks_are_merged_and_replace_the_old_ones(self):
         published = '{"prefixes": [{"ipv6Prefix": "2001:4860::/64"}, {"ipv4Prefix": "17.0.1.0/24"}, {"ipv4Prefix": "17.0.0.0/24"}]}'

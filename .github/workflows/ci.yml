@@ -35,7 +35,7 @@ jobs:
       - name: Warn if the networks of search engines have changed
         if: github.ref_type == 'tag'
         continue-on-error: true
-        run: cluster/data/refresh-search-engines.py --check
+        run: common/site/data/refresh-search-engines.py --check
       - name: Make room for the builds of a release
         if: github.ref_type == 'tag'
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup

@@ -64,23 +64,20 @@ use axum::{
     routing::{MethodRouter, any},
 };
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::auth::{Verifier, document_mac, is_signed_with},
-    membership::{
-        GossipStats,
-        node::{NodeId, Phase, Role},
-    },
-    purge_dialects::is_purge,
-    site::Site,
-    wire::{CONTROL_PLANES, ENVELOPES, MAC_HEADER},
+use crypto::secret::ClusterSecret;
+use link::auth::{Verifier, document_mac, is_signed_with};
+use membership::{
+    GossipStats,
+    node::{NodeId, Phase, Role},
 };
 use runtime::{clock::Clock, task::spawn_blocking, timer::TimeLimit};
+use site::Site;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
     time::timeout,
 };
 use tower::ServiceExt as _;
+use wire::{CONTROL_PLANES, ENVELOPES, MAC_HEADER, purge_dialects::is_purge};
 
 pub(crate) use self::{certificates::ROOT as CERTIFICATE_AUTHORITY, error::ApiError};
 use self::{

@@ -34,19 +34,17 @@ pub(crate) mod upload;
 
 use std::sync::Arc;
 
-use cluster::{
-    certificate::Certificate,
-    crypto::{
-        sealed::{self, UnsealError},
-        secret::ClusterSecret,
-    },
-    replica::prune_deletions,
-    wire::{CERTIFICATES_MAX, CertificateKind, LastChange, LastChanges},
+use certificate::Certificate;
+use crypto::{
+    sealed::{self, UnsealError},
+    secret::ClusterSecret,
 };
+use replica::prune_deletions;
 use runtime::clock::Clock;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, time::sleep};
 use tracing::{error, info};
+use wire::{CERTIFICATES_MAX, CertificateKind, LastChange, LastChanges};
 
 use self::snapshot::{
     KEY_PREFIX, RenewalRequest, SET_KEY, SetVersion, Snapshot, StoredCertificate, certificate_key,

@@ -38,14 +38,12 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use clap::{Args, Parser, Subcommand};
-use cluster::{
-    membership::node::NodeId,
-    site::parse_host_input,
-    wire::{EDGES, PEERS},
-};
+use membership::node::NodeId;
 use runtime::process::{error_chain, init_telemetry, owner::create_files_for_owner, sockets};
 use settings::{ConfigSource, text};
+use site::parse_host_input;
 use toml::Value;
+use wire::{EDGES, PEERS};
 
 use self::{
     client::Api,
@@ -488,15 +486,13 @@ fn check(
     let env: Vec<_> = env.collect();
     let (mut file, config) = arguments.read(env.iter().cloned())?;
     file.site.clone_from(&config.sites);
-    if let cluster::geo::Database::File(path) = &config.database {
-        cluster::geo::GeoDb::open(path).context("geo.database")?;
+    if let geo::Database::File(path) = &config.database {
+        geo::GeoDb::open(path).context("geo.database")?;
     }
     file.node.id = Some(config.id.to_string());
     // The output must not contain secrets, because operators share it.
     file.webhook.hide();
-    file.site
-        .iter_mut()
-        .for_each(cluster::site::Site::hide_secrets);
+    file.site.iter_mut().for_each(site::Site::hide_secrets);
     let mut text = source.comment();
     text.push_str(&settings::to_toml(&file)?);
     text.extend(settings::ignored_variables_comment::<ConfigFile>(
@@ -504,29 +500,18 @@ fn check(
         settings_of(env.into_iter()),
     ));
     let secret_file = file.cluster.secret_file.as_deref();
-    let mut warnings =
-        Vec::from_iter(secret_file.and_then(cluster::crypto::secret::permission_warning));
+    let mut warnings = Vec::from_iter(secret_file.and_then(crypto::secret::permission_warning));
     warnings.extend(config.unused_store().map(|dir| {
         format!(
             "`store` names an etcd, but {} has a store: move it with `control-plane restore --from-embedded`, or delete it",
             dir.display()
         )
     }));
-    warnings.extend(
-        config
-            .sites
-            .iter()
-            .flat_map(cluster::site::Site::named_warnings),
-    );
+    warnings.extend(config.sites.iter().flat_map(site::Site::named_warnings));
     if let Some(remark) = config.secret.describe_source() {
         text.push_str(&format!("\n# {remark}\n"));
     }
-    text.extend(
-        config
-            .sites
-            .iter()
-            .map(cluster::site::Site::describe_as_comments),
-    );
+    text.extend(config.sites.iter().map(site::Site::describe_as_comments));
     // Warnings also go to standard error, because scripts discard the output.
     for warning in &warnings {
         let _ = writeln!(io::stderr(), "control-plane: warning: {warning}");

@@ -10,16 +10,13 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    certificate::acme::{Acme, AcmeSection},
-    crypto::secret::{ClusterSecret, SecretFiles, generate, local::SECRET_FILE},
-    geo::{Database, GeoPoint},
-    link::PlainLinks,
-    membership::{
-        SEEDS_MAX,
-        node::{NodeId, node_id},
-    },
-    site::{Site, SiteSet, private_origins::PrivateOrigins},
+use certificate::acme::{Acme, AcmeSection};
+use crypto::secret::{ClusterSecret, SecretFiles, generate, local::SECRET_FILE};
+use geo::{Database, GeoPoint};
+use link::PlainLinks;
+use membership::{
+    SEEDS_MAX,
+    node::{NodeId, node_id},
 };
 use runtime::process::directory::to_absolute;
 use schemars::JsonSchema;
@@ -28,6 +25,7 @@ use settings::{
     BadConfig, bad, check_gossip, directory, hosts_and_ports, listen, network::Network,
     quantity::Span, require,
 };
+use site::{Site, SiteSet, private_origins::PrivateOrigins};
 
 pub use self::{
     dns::{DnsConfig, DnsSection},

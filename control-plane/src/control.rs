@@ -8,27 +8,24 @@ mod serve;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::{
-    geo,
-    link::Links,
-    membership::{
-        Membership,
-        node::{NodeInfo, Phase},
-    },
-    tls::{accept::Acceptor, tickets::Tickets},
-    wire::{ControlPlane, SITES, TRUST, Trust},
+use link::Links;
+use membership::{
+    Membership,
+    node::{NodeInfo, Phase},
 };
 use runtime::{
     clock::Clock,
     net::{Listener, Net},
     task::SpawnBoxed as _,
 };
+use tls::{accept::Acceptor, tickets::Tickets};
 use tokio::{
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::timeout,
 };
 use tracing::{info, warn};
+use wire::{ControlPlane, SITES, TRUST, Trust};
 
 pub(crate) use self::build::open_store;
 pub use self::error::StartError;

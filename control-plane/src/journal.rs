@@ -13,18 +13,16 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::{
-    site::hidden::{self, HIDDEN},
-    wire::SiteDifference,
-};
 use runtime::{conditions::Condition, sync::locked, timer::TimeLimit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use site::hidden::{self, HIDDEN};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 use tracing::warn;
+use wire::SiteDifference;
 
 use crate::store::{
     COMMIT_BYTES_MAX, COMMIT_MAX, Change, Item, Store, StoreError, json,

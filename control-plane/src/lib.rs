@@ -14,7 +14,7 @@
 //! **Invariants:** read requests are served from snapshots and never wait for the network, a disk or a lock. There are
 //! two exceptions: reports of past traffic, site histories and invitations are read from disk on separate threads, and
 //! the doctor and the APIs for DNS and explanations query others with a deadline. A change is on disk before it is acknowledged. The
-//! control plane knows edges only through gossip and [`cluster::wire`].
+//! control plane knows edges only through gossip and [`wire`].
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 

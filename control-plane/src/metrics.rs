@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, sync::Mutex};
 
-use cluster::membership::node::NodeId;
+use membership::node::NodeId;
 use prometheus::{Histogram, HistogramOpts, Registry};
 use runtime::{
     process::metrics::{self, count, registered},

@@ -22,14 +22,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use cluster::{
-    membership::node::NodeId,
-    object::key::Key,
-    purge::{Position, Purge, Record},
-    wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
-};
+use membership::node::NodeId;
+use object::key::Key;
+use purge::{Position, Purge, Record};
 use runtime::{clock::Clock, process::memory, sync::locked};
 use tokio::sync::{mpsc, watch};
+use wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage};
 
 use self::{
     completeness::{Completeness, LAST_KEY},
@@ -311,7 +309,7 @@ pub(crate) fn update_channel() -> (mpsc::Sender<LogUpdate>, mpsc::Receiver<LogUp
 
 #[cfg(test)]
 mod tests {
-    use cluster::purge::Scope;
+    use purge::Scope;
     use tokio::task::JoinSet;
 
     use super::*;

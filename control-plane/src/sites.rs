@@ -31,19 +31,17 @@ pub(crate) mod switches;
 
 use std::sync::{Arc, Mutex};
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::node::NodeId,
-    site::{BadSite, Site, private_origins::PrivateOrigins, switches::Switches},
-    wire::{SiteAction, SiteChangeResponse, SiteHistory},
-};
+use crypto::secret::ClusterSecret;
 use futures_util::future::join_all;
+use membership::node::NodeId;
 use runtime::{clock::Clock, sync::locked, task::spawn_blocking};
+use site::{BadSite, Site, private_origins::PrivateOrigins, switches::Switches};
 use tokio::{
     sync::{Semaphore, watch},
     time::sleep,
 };
 use tracing::{error, info, warn};
+use wire::{SiteAction, SiteChangeResponse, SiteHistory};
 
 pub(crate) use self::change::{Members, Precondition, SiteEdit, SiteRejection};
 use self::{

@@ -19,19 +19,17 @@ mod tunnels;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::Links,
-    membership::{Membership, node::NodeId},
-    wire::{
-        ControlPlane, LISTED_MAX, QuarantinedNode, RevokedNode, StoreId, Trust, UNTRUSTED_MAX,
-        WITHDRAWN_MAX,
-    },
-};
+use crypto::secret::ClusterSecret;
+use link::Links;
+use membership::{Membership, node::NodeId};
 use runtime::{clock::Clock, sync::publish};
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, time::sleep};
 use tracing::{error, info, warn};
+use wire::{
+    ControlPlane, LISTED_MAX, QuarantinedNode, RevokedNode, StoreId, Trust, UNTRUSTED_MAX,
+    WITHDRAWN_MAX,
+};
 
 use self::{change::SecretRotation, rotation::Exposure};
 use crate::{
@@ -141,7 +139,7 @@ impl TrustStore {
         changed.await.map(drop)
     }
 
-    /// Records that the credential with this [ID](cluster::wire::withdrawal_id) has ended.
+    /// Records that the credential with this [ID](wire::withdrawal_id) has ended.
     pub(crate) async fn withdraw(&self, id: &str) -> Result<(), StoreError> {
         self.put_list(&[], |list| Ok(list.withdraw(id)))
             .await
@@ -404,7 +402,7 @@ fn busy() -> StoreError {
 
 #[cfg(test)]
 mod tests {
-    use cluster::crypto::identity::NodeKey;
+    use crypto::identity::NodeKey;
 
     use super::*;
 
@@ -519,15 +517,15 @@ mod tests {
                     by: vec![long(n); WITNESSES_MAX],
                 })
                 .collect(),
-            readmitted: (0..cluster::wire::READMITTED_MAX)
-                .map(|n| cluster::wire::ReadmittedNode {
+            readmitted: (0..wire::READMITTED_MAX)
+                .map(|n| wire::ReadmittedNode {
                     node: long(n),
                     untrusted_at: u64::MAX,
                 })
                 .collect(),
             control_planes: (0..LISTED_MAX).map(|n| control(long(n))).collect(),
-            tunnels: (0..cluster::membership::tunnels::TUNNELS_MAX)
-                .map(|n| cluster::wire::Tunnel {
+            tunnels: (0..membership::tunnels::TUNNELS_MAX)
+                .map(|n| wire::Tunnel {
                     name: long(n).to_string(),
                     sealed_secret: "x".repeat(108),
                     created_at: u64::MAX,
@@ -535,7 +533,7 @@ mod tests {
                 })
                 .collect(),
             store: StoreId(u64::MAX),
-            withdrawn: vec![cluster::wire::withdrawal_id(b""); WITHDRAWN_MAX],
+            withdrawn: vec![wire::withdrawal_id(b""); WITHDRAWN_MAX],
             recovered_at: u64::MAX,
         };
         let put = vec![Change::put(LIST_KEY, json(&full))];

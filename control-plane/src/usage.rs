@@ -20,13 +20,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{Machine, Summaries, SummariesAck, Summary, Traffic},
-};
-use runtime::{clock::Clock, conditions::Condition, task::spawn_blocking};
+use membership::node::NodeId;
+use runtime::{clock::Clock, conditions::Condition, sync::locked, task::spawn_blocking};
 use tokio::{sync::Semaphore, time::sleep};
 use tracing::{info, warn};
+use wire::{Machine, Summaries, SummariesAck, Summary, Traffic};
 
 use self::{
     calendar::{DAY, HOUR, Month, minute_of, ms_of},
@@ -41,8 +39,6 @@ pub(crate) use self::{
     recent::{Minute, Pulse},
     report::{Granularity, UsageQuery},
 };
-use runtime::sync::locked;
-
 use crate::store::data_dir::DataDir;
 
 /// The subdirectory of the data directory that holds the records.

@@ -18,10 +18,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::node::{NodeId, Phase},
-    wire::{WarmBatch, WarmState, WarmStatus},
-};
+use membership::node::{NodeId, Phase};
 use runtime::{clock::Clock, conditions::Condition, sync::locked};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -30,6 +27,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep},
 };
 use tracing::{info, warn};
+use wire::{WarmBatch, WarmState, WarmStatus};
 
 use self::job::{Job, NodeProgress};
 use crate::{

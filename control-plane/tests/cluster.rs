@@ -13,31 +13,29 @@ use std::{
 
 use axum::http::{HeaderMap, Request, StatusCode};
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    geo::GeoPoint,
-    link::auth::verify_document,
-    membership::{
-        Membership, MembershipConfig,
-        node::{Load, NodeInfo, Phase, Role},
-    },
-    site::SiteSet,
-    wire::{EdgesResponse, ErrorResponse, NodesResponse, PeersResponse},
-};
 use control_plane::{
     config::ConfigFile,
     control::{Control, Environment},
 };
+use crypto::secret::ClusterSecret;
+use geo::GeoPoint;
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
+use link::auth::verify_document;
+use membership::{
+    Membership, MembershipConfig,
+    node::{Load, NodeInfo, Phase, Role},
+};
 use runtime::{clock::Clock, net::SystemNet};
 use serde::de::DeserializeOwned;
+use site::SiteSet;
 use tokio::{
     net::TcpStream,
     sync::oneshot,
     task::JoinHandle,
     time::{sleep, timeout},
 };
+use wire::{EdgesResponse, ErrorResponse, NodesResponse, PeersResponse};
 
 /// Timeout of these tests; nothing takes this long unless it is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,7 +69,7 @@ impl Cluster {
     async fn start_in(data: tempfile::TempDir, more: &str) -> Self {
         let secret_file = data.path().join("secret");
         if !secret_file.exists() {
-            std::fs::write(&secret_file, cluster::crypto::secret::generate()).unwrap();
+            std::fs::write(&secret_file, crypto::secret::generate()).unwrap();
         }
         let mut file: ConfigFile = toml::from_str(more).unwrap();
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -502,7 +500,7 @@ async fn sites_are_signed_and_their_version_survives_a_restart() {
         (StatusCode::NOT_MODIFIED, 0)
     );
     let one = cluster.get("/v1/sites/img").await;
-    let one: cluster::site::Site = serde_json::from_slice(&one.body).unwrap();
+    let one: site::Site = serde_json::from_slice(&one.body).unwrap();
     assert!(set.sites.contains(&one) && one.name == "img");
 
     let data = cluster.shut_down().await;

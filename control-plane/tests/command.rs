@@ -5,7 +5,6 @@
     reason = "a panic is the right way for a test to fail"
 )]
 
-use rustix::process::{Pid, Signal, kill_process};
 use std::{
     io::{BufRead, BufReader},
     net::TcpListener,
@@ -13,6 +12,8 @@ use std::{
     process::{Child, Command, Output, Stdio},
     time::Duration,
 };
+
+use rustix::process::{Pid, Signal, kill_process};
 
 fn control_plane(dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_control-plane"));
@@ -44,11 +45,7 @@ fn outcome(output: Output) -> (i32, String, String) {
 /// Creates a directory with a cluster secret.
 fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(
-        dir.path().join("secret"),
-        cluster::crypto::secret::generate(),
-    )
-    .unwrap();
+    std::fs::write(dir.path().join("secret"), crypto::secret::generate()).unwrap();
     dir
 }
 

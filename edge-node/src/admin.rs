@@ -30,21 +30,18 @@ use axum::{
 };
 use bytes::Bytes;
 use cache::{Cache, policy::refusals::Refusals};
-use cluster::{
-    link::Links,
-    membership::{Membership, node::NodeId},
-    purge_dialects::is_purge,
-    site::https::{AUTO, INTERNAL},
-    wire::{EdgeHealth, ErrorResponse, HEALTH_PROBLEMS_MAX, PURGES},
-};
 use fetch::Forgeries;
-use runtime::clock::Clock;
-use runtime::conditions::Condition;
-use sites::{Sites, public_endpoints::PublicEndpoints};
-use state::{metrics::Metrics, purges::Purges};
+use link::Links;
+use membership::{Membership, node::NodeId};
+use metrics::Metrics;
+use purge_state::Purges;
+use rule_engine::{Sites, public_endpoints::PublicEndpoints};
+use runtime::{clock::Clock, conditions::Condition};
+use site::https::{AUTO, INTERNAL};
 use tokio::sync::watch;
 use tower::ServiceBuilder;
 use upstream::Upstream;
+use wire::{EdgeHealth, ErrorResponse, HEALTH_PROBLEMS_MAX, PURGES, purge_dialects::is_purge};
 
 use crate::{certificates::Certificates, config::Config, dns::Dns, trust::TrustState};
 

@@ -19,26 +19,23 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use cluster::{
-    certificate::{
-        Certificate,
-        acme::{AccountKey, Acme, acme_challenge_response},
-        authority::Authority,
-        names::{AUTO, INTERNAL, orderable},
-        orders::Record,
-    },
-    replica::Replica,
-    site::Site,
-    tls::Identity,
-    wire::{CertificateKind, CopyVersion, LastChanges, StoreId, Zone},
+use certificate::{
+    Certificate,
+    acme::{AccountKey, Acme, acme_challenge_response},
+    authority::Authority,
+    names::{AUTO, INTERNAL, orderable},
+    orders::Record,
 };
+use metrics::Metrics;
+use replica::Replica;
+use rule_engine::Sites;
 use runtime::{
     clock::Clock, conditions::Condition, log_limit::LogLimit, net::Net, sync::locked,
     task::spawn_blocking,
 };
 use serde::{Deserialize, Serialize};
-use sites::Sites;
-use state::metrics::Metrics;
+use site::Site;
+use tls::Identity;
 use tokio::{
     sync::{Notify, watch},
     task::AbortHandle,
@@ -46,6 +43,7 @@ use tokio::{
 };
 use tracing::warn;
 use upstream::control_plane::certificates::CertificateUpdate;
+use wire::{CertificateKind, CopyVersion, LastChanges, StoreId, Zone};
 
 use self::{
     choice::{CertificateTable, Source, SourcedCertificate},

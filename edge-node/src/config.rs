@@ -14,15 +14,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    certificate::acme::{Acme, AcmeSection},
-    crypto::secret::{ClusterSecret, SecretFiles},
-    geo::{Database, GeoPoint},
-    link::PlainLinks,
-    membership::node::{NodeId, node_id},
-    site::{Site, SiteSet},
-    wire::Zone,
-};
+use certificate::acme::{Acme, AcmeSection};
+use crypto::secret::{ClusterSecret, SecretFiles};
+use geo::{Database, GeoPoint};
+use link::PlainLinks;
+use membership::node::{NodeId, node_id};
 use runtime::process::directory::to_absolute;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -33,6 +29,8 @@ use settings::{
     quantity::{Bytes, Share, Span},
     require, require_range,
 };
+use site::{Site, SiteSet};
+use wire::Zone;
 
 pub use self::{
     advertise::AdvertiseSection,

@@ -19,23 +19,22 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use cluster::{
-    geo::{self, GeoError},
-    membership::{Membership, node::NodeId},
-    wire::Zone,
-};
-use runtime::process::metrics::{as_i64, raise_all};
+use geo::GeoError;
+use membership::{Membership, node::NodeId};
+use metrics::Metrics;
+use rule_engine::Sites;
 use runtime::{
     clock::Clock,
     conditions::Condition,
     net::Net,
-    process::json_file,
+    process::{
+        json_file,
+        metrics::{as_i64, raise_all},
+    },
     sync::locked,
     task::{SpawnBoxed as _, spawn_blocking},
 };
 use serde::{Deserialize, Serialize};
-use sites::Sites;
-use state::metrics::Metrics;
 use steering::{
     dns::server::NameServer,
     health::{
@@ -50,6 +49,7 @@ use steering::{
 use tokio::{task::JoinSet, time::sleep};
 use tracing::warn;
 use upstream::Upstream;
+use wire::Zone;
 
 pub(crate) use self::{
     announce::public_addresses, name_server::NameServerSetup, sockets::NameServerSockets,

@@ -14,19 +14,18 @@ use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, time::Durati
 
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals, store::OpenError};
-use cluster::{crypto::identity::NodeKey, membership::MembershipError};
+use crypto::identity::NodeKey;
 use fetch::{Auditor, Forgeries};
+use membership::MembershipError;
+use metrics::{Metrics, Shed};
+use purge_state::{Checks, Purges};
+use rule_engine::Sites;
 use runtime::{
     clock::Clock,
     net::{Listener, Net, SystemNet},
     process::handover::{Predecessor, Step},
 };
 use serve::{ConnectionLimits, FloodProtection, floods::Floods, handover::Handover};
-use sites::Sites;
-use state::{
-    metrics::{Metrics, Shed},
-    purges::{Checks, Purges},
-};
 use steering::load::meter::Meter;
 use tokio::{
     sync::{mpsc, watch},

@@ -1,8 +1,7 @@
 //! An edge node: an HTTP cache that tries its peers before the origin.
 //!
 //! The [`serve`] crate accepts connections, and [`proxy`] serves each request from the [`cache`] crate. On a miss, the
-//! [`fetch`] crate fills the cache from peers or the origin (the [`upstream`] crate). The [`state`] crate has the sites,
-//! purges and metrics. Each module uses only those listed after it:
+//! [`fetch`] crate fills the cache from peers or the origin (the [`upstream`] crate). Each module uses only those listed after it:
 //!
 //! - [`edge`]: builds, runs, reloads and upgrades the node;
 //! - [`workers`]: background jobs; [`peer_api`]: serves other edges;
@@ -26,10 +25,6 @@ mod proxy;
 mod telemetry;
 mod trust;
 mod workers;
-
-/// Purge handling, exported for the simulations.
-#[doc(hidden)]
-pub use state::purges;
 
 pub use self::{
     certificates::{authority, in_comments as certificates_in_comments},

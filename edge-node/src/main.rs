@@ -17,11 +17,7 @@ use clap::{
     Args, Parser, Subcommand,
     builder::{PossibleValuesParser, TypedValueParser as _},
 };
-use cluster::{
-    crypto::secret::{self, ClusterSecret},
-    geo::Database,
-    site::{Site, preset::Preset},
-};
+use crypto::secret::{self, ClusterSecret};
 use edge_node::{
     config::{CertificateSection, Config, ConfigFile},
     edge::{
@@ -29,6 +25,7 @@ use edge_node::{
         upgrade::{self, Load},
     },
 };
+use geo::Database;
 use runtime::{
     clock::Clock,
     process::{
@@ -38,6 +35,7 @@ use runtime::{
     },
 };
 use settings::{ConfigSource, listen::parse_listen_address, network::Network};
+use site::{Site, preset::Preset};
 use toml::Value;
 
 use self::cli::{

@@ -10,7 +10,7 @@
 //!   other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
-//!   [popular](state::popularity::announce) objects, each at most once a minute. This node fetches them as
+//!   [popular](popularity::announce) objects, each at most once a minute. This node fetches them as
 //!   for a client. That may cause requests to other nodes, but never another prefetch.
 //! - Name servers and control planes read the state of [steering](dns), from memory only.
 //! - A control plane drains this node, or returns it to service, for the operator.
@@ -44,26 +44,20 @@ use std::{
 
 use bytes::Bytes;
 use cache::Cache;
-use cluster::{
-    link::auth::{self, AuthError, Verifier},
-    membership::{
-        Membership,
-        node::{DigestVersion, NodeId},
-    },
-    object::key::Key,
-    wire::{self, WarmBatch},
-};
 use fetch::{Auditor, Fetcher, FillRequest, PeerService, Prefetcher};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
-use runtime::{clock::Clock, log_limit::LogLimit, receive_window::WindowBudget};
-use serve::body::RequestBody;
-use serve::{Connection, NotAdmitted};
-use state::{
-    metrics::Metrics,
-    popularity::announce::{self, Announcer},
-    purges::Purges,
+use link::auth::{self, AuthError, Verifier};
+use membership::{
+    Membership,
+    node::{DigestVersion, NodeId},
 };
+use metrics::Metrics;
+use object::key::Key;
+use popularity::announce::{self, Announcer};
+use purge_state::Purges;
+use runtime::{clock::Clock, log_limit::LogLimit, receive_window::WindowBudget};
+use serve::{Connection, NotAdmitted, body::RequestBody};
 use tokio::{
     sync::{Semaphore, mpsc::Receiver},
     time::timeout,
@@ -74,6 +68,7 @@ use upstream::{
     shield::{page_files::Needs, pass::PassedRequest, protocol, route::Level},
     transfer::swarm::PieceReport,
 };
+use wire::WarmBatch;
 
 use self::{
     audit::AUDITS_MAX,

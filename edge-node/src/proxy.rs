@@ -1,7 +1,7 @@
 //! The visitor's path. This file has the phases of a request, in order:
 //!
 //! 1. [`Proxy::respond`] starts its accounting.
-//! 2. [`Proxy::dispatch`] validates it, and gets its site and its [plan](sites::plan).
+//! 2. [`Proxy::dispatch`] validates it, and gets its site and its [plan](rule_engine::plan).
 //! 3. [`Proxy::apply_access_rules`] applies the access checks. Those for misses follow in its [`Gate`], if it needs the origin.
 //! 4. [`Proxy::serve`] carries out the plan's action: this node's own response, a pass, or a lookup, for which a
 //!    [`VisitorSearch`](fetch::VisitorSearch) finds or fetches the object.
@@ -33,21 +33,22 @@ use cache::{
     memory::transfers::{Transfer, TransferKind, UPSTREAM_BYTES},
     policy::headers::FALLBACK,
 };
-use cluster::wire::visit;
 use fetch::{
-    Fetcher, GuestRequests, Miss, MissRules as _, Page, SiteRequest, WhenFull, add_server_timing,
+    Fetcher, GuestRequests, Miss, MissRules as _, Page, Services, SiteRequest, WhenFull,
+    add_server_timing,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
+use metrics::RequestOutcome;
+use rule_engine::{forward, plan::Action, public_endpoints::SchemeDecision};
 use runtime::{
     log_limit::LogLimit,
     request_error::{Kind, ServeError},
 };
 use serve::{Connection, body::RequestBody, floods::Floods, visitor::TrustedProxies};
-use sites::{forward, plan::Action, public_endpoints::SchemeDecision};
-use state::{Services, metrics::RequestOutcome};
 use tokio::sync::watch;
 use upstream::http_client::grpc;
+use wire::visit;
 
 use self::{
     access::AccessControl,

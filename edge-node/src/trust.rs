@@ -23,19 +23,16 @@ use cache::{
     store::{INDEX, SEGMENTS},
     tiers::distrust::Listing,
 };
-use cluster::{
-    crypto::{
-        identity::PublicKey,
-        secret::{ClusterSecret, NewSecret},
-    },
-    link::{LinkPeer, Links},
-    membership::{
-        Membership,
-        node::{NodeId, NodeInfo, Role},
-    },
-    wire::{QuarantinedNode, Trust},
+use crypto::{
+    identity::PublicKey,
+    secret::{ClusterSecret, NewSecret},
 };
 use futures_util::future::join_all;
+use link::{LinkPeer, Links};
+use membership::{
+    Membership,
+    node::{NodeId, NodeInfo, Role},
+};
 use runtime::{
     clock::Clock, conditions::Condition, net::Net, process::json_file, task::spawn_blocking,
     timer::TimeLimit,
@@ -45,6 +42,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing::{info, warn};
+use wire::{QuarantinedNode, Trust};
 
 pub(crate) use self::authority::PurgeHandling;
 use self::authority::{ControlPlaneEvidence, are_replaced, control_plane_evidence, purge_handling};
@@ -360,14 +358,12 @@ mod tests {
         memory::Memory,
         store::{DISK_BYTES_MIN, Store, StoreConfig},
     };
-    use cluster::{
-        crypto::identity::NodeKey,
-        link::{LinksParts, PlainLinks},
-        object::digest::Holdings,
-        wire::ControlPlane,
-    };
+    use crypto::identity::NodeKey;
+    use link::{LinksParts, PlainLinks};
+    use object::digest::Holdings;
     use runtime::net::SystemNet;
     use tempfile::tempdir;
+    use wire::ControlPlane;
 
     use super::*;
 

@@ -1,10 +1,10 @@
 //! Allocation budgets for each kind of memory cache hit.
 
-use cluster::site::Site;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     pattern::Pattern,
 };
+use site::Site;
 use tokio::runtime;
 
 use super::measurement::{REQUESTS, config, edge, fewest_allocations};

@@ -1,10 +1,10 @@
 //! Allocation budgets for a browser's requests over HTTP/2, to a site with a preset and an access log.
 
 use bytes::Bytes;
-use cluster::site::{Site, preset::Preset};
 use h2::client::SendRequest;
 use harness::doubles::origin::{MockResponse, Origin};
 use http::Request;
+use site::{Site, preset::Preset};
 use tokio::{net::TcpStream, runtime::Builder};
 
 use super::measurement::{Allocated, REQUESTS, config, edge, fewest_allocations_of};

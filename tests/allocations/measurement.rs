@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::site::Site;
 use edge_node::{
     config::{Config, ConfigFile},
     edge::{Edge, Environment, reload::ReloadHandle},
 };
 use runtime::clock::Clock;
+use site::Site;
 use tokio::runtime::Runtime;
 
 /// Requests per batch: enough to reveal one allocation per thousand requests.

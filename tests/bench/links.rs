@@ -13,7 +13,6 @@ use std::{collections::BTreeMap, env, fs, net::Ipv4Addr, path::PathBuf, time::Du
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use cluster::{site::rules::Shield, wire::PurgeStatus};
 use futures_util::future::try_join_all;
 use harness::{
     clients::{cache_status::Source, client::Client},
@@ -27,7 +26,9 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
+use site::rules::Shield;
 use tokio::time::Instant;
+use wire::PurgeStatus;
 
 /// The number of small objects that one edge fetches from another, one at a time.
 const OBJECTS: u64 = 2_000;

@@ -11,26 +11,23 @@ use cache::{
         cache_status::{CacheStatus, Handling},
     },
     entry::{Body, Entry, Head, Provenance},
-    key::spelling::SpelledUrl,
-    key::{KeyRules, key},
+    key::{KeyRules, key, spelling::SpelledUrl},
     memory::{Item, Memory},
     policy::{CacheControl, Freshness, RequestFacts, Rules},
     sharing::{self, Occasion, Permit, Recipient},
-};
-use cluster::{
-    membership::{
-        node::{NodeInfo, Phase, Role},
-        proximity::NetworkPath,
-    },
-    object::{
-        digest::{Digest, Holdings},
-        key::Key,
-    },
 };
 use control_plane::rank::{PlacedNode, peers_for};
 use criterion::Criterion;
 use harness::links::region::REGIONS;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use membership::{
+    node::{NodeInfo, Phase, Role},
+    proximity::NetworkPath,
+};
+use object::{
+    digest::{Digest, Holdings},
+    key::Key,
+};
 use rand::{SeedableRng, rngs::SmallRng};
 use runtime::forwarded::Scheme;
 use upstream::peers::{
@@ -254,7 +251,7 @@ fn entry(key: Key) -> Entry {
         part: None,
         fetched_by: "fra-1".parse().expect("a valid name"),
         fetched_at: NOW_MS,
-        as_of: cluster::purge::Position::default(),
+        as_of: purge::Position::default(),
         author: None,
     };
     let body = Body::Whole(Bytes::from_static(&[0; BODY_BYTES]));

@@ -18,7 +18,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::wire::PurgeStatus;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
@@ -34,6 +33,7 @@ use tokio::{
     task::JoinSet,
     time::Instant,
 };
+use wire::PurgeStatus;
 
 /// The default maximum numbers of objects and tags, and the minimum ones.
 const OBJECTS: u64 = 1_000_000;

@@ -18,8 +18,8 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cache::store::{Body, IN_DIGEST, Store, StoreConfig};
-use cluster::object::key::Key;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use object::key::Key;
 use tokio::time::Instant;
 
 /// The default number of objects.

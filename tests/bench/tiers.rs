@@ -20,15 +20,14 @@ use std::{
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use cache::store;
 use cache::{
     entry::{Body, Entry, Head, Provenance},
     memory::{Item, Memory},
     policy::{Freshness, Rules},
-    store::{Store, StoreConfig},
+    store::{self, Store, StoreConfig},
 };
-use cluster::object::key::Key;
 use http::{HeaderMap, StatusCode};
+use object::key::Key;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 const SEED: u64 = 7;
@@ -298,7 +297,7 @@ impl Policy for Tier {
             part: None,
             fetched_by: "edge-1".parse().expect("a valid name"),
             fetched_at: 0,
-            as_of: cluster::purge::Position::default(),
+            as_of: purge::Position::default(),
             author: None,
         };
         let body = Body::Whole(self.zeros.slice(..request.size as usize));

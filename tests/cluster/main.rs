@@ -3,7 +3,6 @@
 #![cfg(test)]
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::rules::Shield;
 use harness::{
     clients::cache_status::Source,
     doubles::origin::{MockResponse, Origin},
@@ -15,6 +14,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
+use site::rules::Shield;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_miss_is_served_by_a_peer_until_the_object_is_purged() -> Result<()> {

@@ -1,10 +1,10 @@
 //! Peer selection accuracy on 49 sites with real round-trip times: how often the chosen peer is the best or nearly so.
 
-use cluster::membership::{
+use harness::planet::world::{Matrix, noisy};
+use membership::{
     node::{NodeInfo, Role},
     proximity::NetworkPath,
 };
-use harness::planet::world::{Matrix, noisy};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use tokio::time::Instant;
 use upstream::peers::health::PeerHealth;

@@ -6,14 +6,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::{
-        Membership, MembershipConfig,
-        node::{NodeInfo, Phase, Role},
-    },
-};
+use crypto::secret::ClusterSecret;
 use harness::simulation::{SimNet, Simulation, sim_clock};
+use membership::{
+    Membership, MembershipConfig,
+    node::{NodeInfo, Phase, Role},
+};
 
 const SECRET: &[u8] = b"the secret of the simulated cluster";
 const LIMIT: Duration = Duration::from_secs(60);

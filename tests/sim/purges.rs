@@ -17,9 +17,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use cluster::purge::{Mark, Position, Step};
-use edge_node::purges::journal::Journal;
 use harness::{nodes::cluster::write_secret, simulation::Simulation};
+use purge::{Mark, Position, Step};
+use purge_state::journal::Journal;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use self::{

@@ -5,8 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{membership::node::Phase, wire::LocatedNetwork};
 use harness::planet::world::Matrix;
+use membership::node::Phase;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::index};
 use steering::{
     TTL,
@@ -14,6 +14,7 @@ use steering::{
     learning::samples::Samples,
     table::{Inputs, Table, atlas::Atlas, draw},
 };
+use wire::LocatedNetwork;
 
 /// Time slots of one TTL, in each of which every region sends a visitor: one day.
 const SLOTS: u64 = 2_880;

@@ -6,19 +6,17 @@
 
 use std::{collections::BTreeSet, mem};
 
-use cluster::{
-    purge::{
-        CanonicalTarget, Canonicalizer, Content, LogRange, Object, Position, Purge, PurgeEffect,
-        PurgeTable, Record, Scope, Step,
-    },
-    wire::PurgePage,
+use purge::{
+    CanonicalTarget, Canonicalizer, Content, LogRange, Object, Position, Purge, PurgeEffect,
+    PurgeTable, Record, Scope, Step,
 };
-use edge_node::purges::{
+use purge_state::{
     journal::Frame,
     pull::{Batch, Pull},
     recent::RecentRecords,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use wire::PurgePage;
 
 /// The number of runs if `SIM_RUNS` is not set.
 const RUNS: u64 = 300;

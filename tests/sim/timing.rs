@@ -9,7 +9,6 @@ use std::{
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use cluster::timeouts;
 use harness::{
     clients::cache_status::Source,
     nodes::cluster::{HOST, write_secret},
@@ -18,6 +17,7 @@ use harness::{
 use http::Response;
 use http_body_util::Full;
 use tokio::time::{Instant, sleep};
+use wire::timeouts;
 
 use crate::hosts::{admin, get, metric, run_edge, serve};
 

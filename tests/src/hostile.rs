@@ -3,15 +3,12 @@
 
 use std::sync::Arc;
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::datagram::{MESSAGE_BYTES_MAX, Opener, Sealer},
-    object::{
-        digest::{Digest, Holdings},
-        key::Key,
-        manifest::Manifest,
-    },
-    wire::Zone,
+use crypto::secret::ClusterSecret;
+use membership::datagram::{MESSAGE_BYTES_MAX, Opener, Sealer};
+use object::{
+    digest::{Digest, Holdings},
+    key::Key,
+    manifest::Manifest,
 };
 use steering::{
     dns::{
@@ -21,6 +18,7 @@ use steering::{
     },
     table::{Inputs, Table},
 };
+use wire::Zone;
 
 /// Takes arbitrary bytes; panics on a defect.
 pub type Target = fn(&[u8]);
@@ -180,7 +178,8 @@ pub fn manifest(data: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{crypto::identity::NodeKey, object::manifest::author::Author};
+    use crypto::identity::NodeKey;
+    use object::manifest::author::Author;
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
@@ -260,7 +259,7 @@ mod tests {
             pieces: vec![[7; 32]; 2],
             fetched_by: "edge-1".parse().unwrap(),
             fetched_at: NOW_MS,
-            as_of: cluster::purge::Position::default(),
+            as_of: purge::Position::default(),
         };
         write("manifest", "two-pieces", &manifest.encode().unwrap());
         let own = NodeKey::generate();

@@ -4,7 +4,8 @@
 //! token, even from this machine. Cluster nodes authenticate with the cluster secret. They may read what they need to
 //! serve traffic, and forward purges that they received.
 
-use cluster::{link::auth::AuthError, membership::node::NodeId};
+use link::auth::AuthError;
+use membership::node::NodeId;
 
 use super::tokens::{InvalidToken, Proof, Role, Token, Tokens};
 

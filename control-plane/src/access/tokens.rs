@@ -256,7 +256,7 @@ impl Token {
 
     /// Returns the entry that the trust list gets when the token's current secret ends.
     pub(crate) fn withdrawal_id(&self) -> String {
-        cluster::wire::withdrawal_id(self.secret.0.as_bytes())
+        wire::withdrawal_id(self.secret.0.as_bytes())
     }
 
     /// Checks whether the token has expired.

@@ -19,16 +19,16 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use cluster::{
-    link::{
-        PlainLinks,
-        auth::{self, AuthError, TIME_WINDOW},
-    },
-    membership::node::NodeId,
-    purge_dialects::FASTLY_KEY,
-    wire::{ADMISSIONS, MAC_HEADER, NODE_HEADER, SUMMARIES, SUMMARIES_BYTES_MAX, TIME_HEADER},
+use link::{
+    PlainLinks,
+    auth::{self, AuthError, TIME_WINDOW},
 };
+use membership::node::NodeId;
 use tracing::info;
+use wire::{
+    ADMISSIONS, MAC_HEADER, NODE_HEADER, SUMMARIES, SUMMARIES_BYTES_MAX, TIME_HEADER,
+    purge_dialects::FASTLY_KEY,
+};
 
 use super::{
     ApiError, App,
@@ -135,7 +135,7 @@ async fn identify(
     }
 }
 
-/// Checks whether the caller may see [hidden](cluster::site::hidden) values: it could read all sites even without
+/// Checks whether the caller may see [hidden](site::hidden) values: it could read all sites even without
 /// `api.public_read`, and is not another site's page in a browser on this machine.
 pub(super) fn sees_secrets(caller: &Caller, headers: &HeaderMap) -> bool {
     caller.check(Permission::Read, false).is_ok()

@@ -15,14 +15,12 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::{
-    certificate::{Certificate, PEM_BYTES_MAX, split_restriction},
-    wire::{
-        CERTIFICATES, CertificateKind, CertificatePut, CertificatePutResponse, CertificateState,
-        CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES,
-    },
-};
+use certificate::{Certificate, PEM_BYTES_MAX, split_restriction};
 use serde::Deserialize;
+use wire::{
+    CERTIFICATES, CertificateKind, CertificatePut, CertificatePutResponse, CertificateState,
+    CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES,
+};
 
 use super::{
     ApiError, App, blocking,

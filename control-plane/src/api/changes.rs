@@ -13,11 +13,9 @@ use axum::{
     extract::{Query, State, rejection::QueryRejection},
     http::{HeaderMap, Method},
 };
-use cluster::{
-    purge::{Purge, Scope},
-    wire::{CertificateKind, PURGE_PAGE_MAX, PurgeState, PurgeStatus},
-};
+use purge::{Purge, Scope};
 use serde::Deserialize;
+use wire::{CertificateKind, PURGE_PAGE_MAX, PurgeState, PurgeStatus};
 
 use super::{
     ApiError, App,
@@ -211,7 +209,7 @@ fn purge(at: u64, by: &str, purge: &Purge) -> Entry {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::PurgeReceipt;
+    use wire::PurgeReceipt;
 
     use super::*;
 

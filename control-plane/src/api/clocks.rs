@@ -9,15 +9,13 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    link::auth::TIME_WINDOW,
-    membership::{NODES_MAX, node::NodeId},
-    purge::is_majority,
-    wire::{ClockSkew, PurgeReceipt, PurgeState, PurgeStatus},
-};
+use link::auth::TIME_WINDOW;
+use membership::{NODES_MAX, node::NodeId};
+use purge::is_majority;
 use runtime::sync::locked;
 use tokio::time::sleep;
 use tracing::warn;
+use wire::{ClockSkew, PurgeReceipt, PurgeState, PurgeStatus};
 
 use super::App;
 

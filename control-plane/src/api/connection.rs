@@ -21,6 +21,6 @@ impl LongLivedFlag {
     }
 }
 
-/// A marker for requests received over a [link](cluster::link).
+/// A marker for requests received over a [link](link).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OverLink;

@@ -8,11 +8,8 @@ use axum::{
     extract::State,
     http::{Method, StatusCode},
 };
-use cluster::{
-    certificate::names::{AUTO, strip_brackets},
-    membership::node::NodeId,
-    wire::{CertificateState, CertificateStatus, STEERING, Zone},
-};
+use certificate::names::{AUTO, strip_brackets};
+use membership::node::NodeId;
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -21,6 +18,7 @@ use steering::{
     health::{Edge, selection::offered},
     table::report::{REPORT_BYTES_MAX, SteeringExplanation, SteeringReport},
 };
+use wire::{CertificateState, CertificateStatus, STEERING, Zone};
 
 use super::{
     ApiError, App, blocking, certificates,

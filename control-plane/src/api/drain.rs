@@ -8,13 +8,11 @@ use axum::{
     extract::State,
     http::{Method, StatusCode},
 };
-use cluster::{
-    membership::node::{NodeId, Role},
-    wire::{DRAIN, Drain, DrainResponse, NODES},
-};
+use membership::node::{NodeId, Role};
 use runtime::timer::TimeLimit;
 use tokio::time::timeout;
 use tracing::info;
+use wire::{DRAIN, Drain, DrainResponse, NODES};
 
 use super::{
     ApiError, App,

@@ -12,11 +12,9 @@ use axum::{
     },
     response::Response,
 };
-use cluster::{
-    link::{auth::AuthError, envelope},
-    wire::{ENVELOPES, MAC_HEADER, SITES_BYTES_MAX, SUMMARIES_BYTES_MAX},
-};
+use link::{auth::AuthError, envelope};
 use tower::ServiceExt;
+use wire::{ENVELOPES, MAC_HEADER, SITES_BYTES_MAX, SUMMARIES_BYTES_MAX};
 
 use super::{
     ApiError, App,

@@ -5,7 +5,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use cluster::{purge_dialects::TranslateError, wire::ErrorResponse};
+use wire::{ErrorResponse, purge_dialects::TranslateError};
 
 /// An error that is sent as the response to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,16 +8,14 @@ use axum::{
     extract::State,
     http::{HeaderMap, Method, StatusCode, Uri},
 };
-use cluster::{
-    membership::node::NodeId,
-    site::hidden::HIDDEN,
-    wire::{EXPLAIN, ErrorResponse, ExplainResponse, Remedy, StoredObject},
-};
+use membership::node::NodeId;
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use settings::quantity::Span;
+use site::hidden::HIDDEN;
+use wire::{EXPLAIN, ErrorResponse, ExplainResponse, Remedy, StoredObject};
 
 use super::{
     ApiError, App,

@@ -7,7 +7,7 @@ use axum::{
     http::{Method, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
-use cluster::membership::GossipStats;
+use membership::GossipStats;
 use runtime::process::metrics::{as_i64, raise_all, set};
 
 use super::{

@@ -16,23 +16,21 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, uri::Authority},
     response::{IntoResponse, Response},
 };
-use cluster::{
-    crypto::{
-        invitation::{Exchange, Token, URL_BYTES_MAX, URLS_MAX, keys, message_to_sign},
-        sealed,
-        secret::ClusterSecret,
-    },
-    link::auth::{AuthError, TIME_WINDOW, Verifier, document_mac},
-    membership::node::{NodeId, NodeInfo, Role},
-    wire::{
-        ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, CONTROL_PLANES,
-        ErrorResponse, INVITATIONS, JoinSettings, MAC_HEADER, TIME_HEADER, Trust,
-    },
+use crypto::{
+    invitation::{Exchange, Token, URL_BYTES_MAX, URLS_MAX, keys, message_to_sign},
+    sealed,
+    secret::ClusterSecret,
 };
+use link::auth::{AuthError, TIME_WINDOW, Verifier, document_mac};
+use membership::node::{NodeId, NodeInfo, Role};
 use runtime::sync::locked;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
+use wire::{
+    ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, CONTROL_PLANES, ErrorResponse,
+    INVITATIONS, JoinSettings, MAC_HEADER, TIME_HEADER, Trust,
+};
 
 use super::{
     ApiError, App,
@@ -541,11 +539,9 @@ impl From<InvitationsError> for ApiError {
 #[cfg(test)]
 mod tests {
     use axum::http::header::FORWARDED;
-    use cluster::{
-        crypto::identity::NodeKey,
-        membership::view::ClusterView,
-        wire::{ControlPlane, QuarantinedNode},
-    };
+    use crypto::identity::NodeKey;
+    use membership::view::ClusterView;
+    use wire::{ControlPlane, QuarantinedNode};
 
     use super::*;
     use crate::nodes::topology::geolocation::Geolocator;

@@ -23,7 +23,7 @@ use axum::{
     http::{HeaderMap, HeaderName, Method, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
-use cluster::wire::Summaries;
+use wire::Summaries;
 
 pub(crate) use self::publish::run;
 use self::{

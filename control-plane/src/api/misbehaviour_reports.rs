@@ -8,24 +8,22 @@ use axum::{
     extract::State,
     http::{HeaderMap, Method, StatusCode},
 };
-use cluster::{
-    membership::node::{NodeId, NodeInfo, Role},
-    object::{
-        audit::OriginResponse,
-        manifest::{
-            Manifest,
-            author::{Author, has_signed},
-        },
-    },
-    wire::{
-        AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
-        MISBEHAVIOUR_REPORTS, MisbehaviourReport, QuarantinedNode,
+use futures_util::future::join_all;
+use membership::node::{NodeId, NodeInfo, Role};
+use object::{
+    audit::OriginResponse,
+    manifest::{
+        Manifest,
+        author::{Author, has_signed},
     },
 };
-use futures_util::future::join_all;
 use runtime::timer::TimeLimit;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
+use wire::{
+    AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
+    MISBEHAVIOUR_REPORTS, MisbehaviourReport, QuarantinedNode,
+};
 
 use super::{
     ApiError, App,

@@ -11,21 +11,19 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use cluster::{
-    membership::{
-        node::{NodeId, NodeInfo, Phase, Role},
-        view::ClusterView,
-    },
-    wire::{
-        ClockSkew, HONOURS_AGE_HEADER, JOIN, Join, JoinResponse, Machine, NODE_HEADER, NODES,
-        NodeStatus, QuarantinedNode, RevokedNode, SameId,
-    },
+use membership::{
+    node::{NodeId, NodeInfo, Phase, Role},
+    view::ClusterView,
 };
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::{timeout, timeout_at};
 use tracing::debug;
+use wire::{
+    ClockSkew, HONOURS_AGE_HEADER, JOIN, Join, JoinResponse, Machine, NODE_HEADER, NODES,
+    NodeStatus, QuarantinedNode, RevokedNode, SameId,
+};
 
 use super::{
     ApiError, App, blocking,
@@ -45,7 +43,7 @@ const LEGACY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 const GOSSIP_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 
 /// The response to `GET /v1/nodes`.
-// Clients read it as `cluster::wire::NodesResponse`, which has fewer details about each node.
+// Clients read it as `wire::NodesResponse`, which has fewer details about each node.
 pub(super) fn routes() -> Vec<Route> {
     let routes = [
         Route::new(Method::GET, NODES, list, Permission::Read)

@@ -9,9 +9,9 @@ use axum::{
     response::IntoResponse,
 };
 use bytes::Bytes;
-use cluster::wire::ErrorResponse;
 use schemars::{SchemaGenerator, generate::Contract};
 use serde_json::{Value, json};
+use wire::ErrorResponse;
 
 use super::route::{JSON, Route, any_object};
 use crate::access::rights::Permission;

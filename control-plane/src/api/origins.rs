@@ -6,9 +6,9 @@ use std::{
 };
 
 use axum::{Json, extract::State, http::Method};
-use cluster::wire::{Place, origin_id};
 use schemars::JsonSchema;
 use serde::Serialize;
+use wire::{Place, origin_id};
 
 use super::{ApiError, App, blocking, route::Route};
 use crate::{access::rights::Permission, doctor::Facts};

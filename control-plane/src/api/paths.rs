@@ -11,14 +11,12 @@ use axum::{
     http::{Uri, request::Parts},
     response::{IntoResponse as _, Response},
 };
-use cluster::{
-    purge::Scope,
-    site::hidden::HIDDEN,
-    wire::{
-        PurgePage, PurgeStatus, QuarantinedNode, TopResponse, Trust, WarmStatus, top_k::TopNames,
-    },
-};
+use purge::Scope;
 use serde::Serialize;
+use site::hidden::HIDDEN;
+use wire::{
+    PurgePage, PurgeStatus, QuarantinedNode, TopResponse, Trust, WarmStatus, top_k::TopNames,
+};
 
 use super::{
     ApiError, App,

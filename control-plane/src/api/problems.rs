@@ -14,14 +14,12 @@ use axum::{
     extract::State,
     http::{Method, StatusCode},
 };
-use cluster::{
-    certificate::{authority::root_name, split_restriction},
-    membership::node::{NodeId, Role},
-    site::Site,
-    wire::{ALL_ORIGINS, HEALTH, Machine, NodeStatus, Traffic},
-};
+use certificate::{authority::root_name, split_restriction};
+use membership::node::{NodeId, Role};
 use runtime::timer::TimeLimit;
+use site::Site;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use wire::{ALL_ORIGINS, HEALTH, Machine, NodeStatus, Traffic};
 
 use super::{
     ApiError, App, blocking, certificates,

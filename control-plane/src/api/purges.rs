@@ -1,5 +1,5 @@
 //! `POST /v1/purges`, `GET /v1/purges` and `GET /v1/purges/{seq}`: purges, and their receipts from each edge. Purge
-//! requests in the formats of Fastly and Varnish work as well ([`cluster::purge_dialects`]).
+//! requests in the formats of Fastly and Varnish work as well ([`wire::purge_dialects`]).
 
 pub(super) mod dialects;
 mod request;
@@ -16,15 +16,15 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, Uri},
     response::{IntoResponse, Response},
 };
-use cluster::{
-    object::key::Key,
-    purge::{CAUSE_PARAMETER, NAME_PARAMETER, Position, Purge, SCOPE_BYTES_MAX, SCOPES_MAX},
-    purge_dialects::{resolve, site_of},
-    wire::{PURGE_PAGE_MAX, PURGES, PurgePage, PurgeRequest, PurgeStatus, PurgeWait},
-};
+use object::key::Key;
+use purge::{CAUSE_PARAMETER, NAME_PARAMETER, Position, Purge, SCOPE_BYTES_MAX, SCOPES_MAX};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use tokio::time::Instant;
+use wire::{
+    PURGE_PAGE_MAX, PURGES, PurgePage, PurgeRequest, PurgeStatus, PurgeWait,
+    purge_dialects::{resolve, site_of},
+};
 
 use super::{
     ApiError, App,

@@ -9,10 +9,8 @@ use axum::{
     http::{Method, Uri},
     response::Response,
 };
-use cluster::{
-    membership::node::NodeId,
-    wire::{EDGES, EdgesResponse, PEERS, PeersResponse},
-};
+use membership::node::NodeId;
+use wire::{EDGES, EdgesResponse, PEERS, PeersResponse};
 
 use super::{
     ApiError, App,

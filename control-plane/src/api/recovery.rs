@@ -19,16 +19,14 @@ use axum::{
     http::{Method, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
-use cluster::{
-    crypto::{identity::NodeKey, sealed, secret::NewSecret},
-    wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, NODES, version_time_ms},
-};
+use crypto::{identity::NodeKey, sealed, secret::NewSecret};
 use futures_util::future::join_all;
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tracing::info;
+use wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, NODES, version_time_ms};
 
 pub(crate) use self::merge::Recovery;
 use super::{
@@ -36,8 +34,7 @@ use super::{
     complexity::check_outer_json,
     error::truncated,
     extract::{FullBody, JsonBody, PathName},
-    route::{BODY_BYTES_DEFAULT, NODE_ID, Route},
-    sites::CHANGE_TIMEOUT,
+    route::{BODY_BYTES_DEFAULT, NODE_ID, Route, SITES_TIMEOUT},
 };
 use crate::{
     access::rights::{BACKUP, Caller, Permission},
@@ -97,7 +94,7 @@ pub(super) fn routes() -> Vec<Route> {
         .returns::<ImportedSecret>(200, "The secret was stored.")
         .errors(&[400, 409, 415, 422, 503]),
         Route::new(Method::POST, RECOVERY, recover, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("recover")
             .summary("Takes the newest of each item from the store, a backup and all edges.")
             .takes::<RecoveryRequest>(COPIES_BYTES_MAX)
@@ -110,7 +107,7 @@ pub(super) fn routes() -> Vec<Route> {
             Permission::Admin,
         )
         .label("nodes")
-        .timeout(CHANGE_TIMEOUT)
+        .timeout(SITES_TIMEOUT)
         .id("recoverFromEdge")
         .summary("Takes the newest of each item from the store and one edge.")
         .segment("id", NODE_ID)

@@ -7,16 +7,14 @@ use axum::{
     extract::{Query, State, rejection::QueryRejection},
     http::{Method, StatusCode},
 };
-use cluster::{
-    membership::node::NodeId,
-    wire::{
-        EdgeRequests, Grouping, REQUEST_ROWS_MAX, REQUESTS, RequestFilter, RequestRow, RuleCount,
-        SampleQuery,
-    },
-};
+use membership::node::NodeId;
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use wire::{
+    EdgeRequests, Grouping, REQUEST_ROWS_MAX, REQUESTS, RequestFilter, RequestRow, RuleCount,
+    SampleQuery,
+};
 
 use super::{
     ApiError, App, blocking,

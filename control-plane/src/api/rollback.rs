@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
-use cluster::wire::{CopyVersion, Trust, version_time_ms};
 use tracing::{error, warn};
+use wire::{CopyVersion, Trust, version_time_ms};
 
 use super::{ApiError, App, recovery::renew_versions};
 use crate::{access::rights::Caller, store::versions::Document};
@@ -72,7 +72,7 @@ async fn mark(app: Arc<App>, trust: Arc<Trust>, edge: String) -> Result<(), ApiE
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::StoreId;
+    use wire::StoreId;
 
     use super::*;
 

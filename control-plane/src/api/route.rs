@@ -9,10 +9,10 @@ use axum::{
     http::Method,
     routing::{MethodRouter, on},
 };
-use cluster::{purge_dialects::is_purge, wire::MAC_HEADER};
 use runtime::timer::TimeLimit;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
+use wire::{MAC_HEADER, purge_dialects::is_purge};
 
 use super::App;
 use crate::access::rights::Permission;
@@ -20,6 +20,8 @@ use crate::access::rights::Permission;
 /// Default timeout for producing a response. Nearly all are served from snapshots; a purge waits for edges for up to
 /// [`crate::purge_log::receipts::WAIT_MAX`].
 pub(super) const RESPONSE_TIMEOUT: TimeLimit = TimeLimit::from_secs(15);
+/// Timeout for a change of sites, which may validate and write all of them.
+pub(super) const SITES_TIMEOUT: TimeLimit = TimeLimit::from_secs(120);
 /// The limit that axum sets for a request body.
 pub(super) const BODY_BYTES_DEFAULT: usize = 2 << 20;
 /// The label of requests that have no other.

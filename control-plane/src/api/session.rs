@@ -20,7 +20,7 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::{membership::node::NodeId, wire::Place};
+use membership::node::NodeId;
 use runtime::{
     forwarded::{self, Scheme},
     sync::locked,
@@ -29,6 +29,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::network::Network;
 use tracing::info;
+use wire::Place;
 
 use super::{
     ApiError, App,

@@ -24,19 +24,17 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use cluster::{
-    purge::{Position, Purge, Scope},
-    site::{Site, SiteSet, keys::newest_generation},
-    wire::{
-        CopyVersion, NODE_HEADER, PurgeWait, SITES, SITES_BYTES_MAX, SiteChangeResponse,
-        SiteHistory, SiteRollback, SitesPut, SitesPutResponse,
-    },
-};
+use purge::{Position, Purge, Scope};
 use runtime::timer::TimeLimit;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use serde_json::Value;
+use site::{Site, SiteSet, keys::newest_generation};
 use tokio::time::Instant;
+use wire::{
+    CopyVersion, NODE_HEADER, PurgeWait, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory,
+    SiteRollback, SitesPut, SitesPutResponse,
+};
 
 use self::{
     body::{JSON, parse_edit, with_line},
@@ -52,8 +50,8 @@ use super::{
     extract::{FullBody, PathName, from_json, from_json_within, members},
     rollback::check_copy,
     route::{
-        IF_ABSENT, IF_VERSION, MAC, RequestHeader, ResponseHeader, Route, VERSION, Values,
-        labelled, text,
+        IF_ABSENT, IF_VERSION, MAC, RequestHeader, ResponseHeader, Route, SITES_TIMEOUT, VERSION,
+        Values, labelled, text,
     },
 };
 use crate::{
@@ -70,8 +68,6 @@ pub(crate) const AUTHOR_HEADER: HeaderName = HeaderName::from_static("cdn-by");
 const AUTHOR_CHARS_MAX: usize = 64;
 /// The header with the version of the whole site set. A site's version is that of the set in which it last changed.
 const SET_VERSION_HEADER: HeaderName = HeaderName::from_static(SET_VERSION.0);
-/// Timeout for a change of sites, which may validate and write all of them.
-pub(super) const CHANGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(120);
 const SET_VERSION: ResponseHeader = ("cdn-set-version", "The version of the site set.");
 const IF_CHANGED: RequestHeader = (
     "If-None-Match",
@@ -124,7 +120,7 @@ fn list_schema(types: &mut SchemaGenerator) -> Schema {
 pub(super) fn changing_routes() -> Vec<Route> {
     let routes = [
         Route::new(Method::POST, SITES, replace_all, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("putSites")
             .summary("Creates or replaces any number of sites atomically.")
             .query("check", Values::Flag, "Only validate the sites, and return what would change.")
@@ -133,7 +129,7 @@ pub(super) fn changing_routes() -> Vec<Route> {
             .returns::<SitesPutResponse>(200, "The changes that were made or, with `check`, would be made.")
             .errors(&[400, 409, 412, 413, 422, 503]),
         Route::new(Method::PUT, format!("{SITES}/{{name}}"), replace, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("putSite")
             .summary("Creates or replaces a site. Edges apply it within a second. The change is rejected if it conflicts \
                  with another site.")
@@ -148,7 +144,7 @@ pub(super) fn changing_routes() -> Vec<Route> {
             .sets(SET_VERSION)
             .errors(&[400, 409, 412, 413, 415, 422, 503]),
         Route::new(Method::DELETE, format!("{SITES}/{{name}}"), remove, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("deleteSite")
             .summary("Deletes a site. Its history is kept for a while.")
             .header(IF_VERSION)
@@ -158,7 +154,7 @@ pub(super) fn changing_routes() -> Vec<Route> {
             .sets(SET_VERSION)
             .errors(&[400, 404, 409, 412, 503]),
         Route::new(Method::POST, format!("{SITES}/{{name}}/rollback"), roll_back, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("rollBackSite")
             .summary("Restores an earlier version.")
             .header(IF_VERSION)
@@ -168,7 +164,7 @@ pub(super) fn changing_routes() -> Vec<Route> {
             .sets(SET_VERSION)
             .errors(&[400, 404, 409, 412, 413, 422, 503]),
         Route::new(Method::POST, format!("{SITES}/{{name}}/adopt"), adopt, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("adoptSite")
             .summary("Takes a site from a configuration file, so that the API can change it. The file's definition is \
                  then ignored.")
@@ -178,7 +174,7 @@ pub(super) fn changing_routes() -> Vec<Route> {
             .sets(SET_VERSION)
             .errors(&[400, 404, 409, 412, 422, 503]),
         Route::new(Method::POST, format!("{SITES}/{{name}}/check"), check, Permission::Admin)
-            .timeout(CHANGE_TIMEOUT)
+            .timeout(SITES_TIMEOUT)
             .id("checkSite")
             .summary("Validates a site without changing it. Returns the differences and a plain-language description.")
             .header(IF_VERSION)
@@ -193,7 +189,7 @@ pub(super) fn changing_routes() -> Vec<Route> {
 }
 
 /// Responds with all sites, their version and a MAC, or with 304 if the client has this version. A node gets only the
-/// site settings that its version supports ([`cluster::site::keys`]). With `brief`, the response has neither rules nor
+/// site settings that its version supports ([`site::keys`]). With `brief`, the response has neither rules nor
 /// a MAC.
 async fn list(
     State(app): State<Arc<App>>,
@@ -337,7 +333,7 @@ struct ListQuery {
     /// Whether to add the store's identity, a key that earlier versions reject.
     #[serde(default)]
     identity: bool,
-    /// The hash of the set that a node has, or empty if it has none. It gets a [`StoredSiteSet`](cluster::wire::StoredSiteSet)
+    /// The hash of the set that a node has, or empty if it has none. It gets a [`StoredSiteSet`](wire::StoredSiteSet)
     /// with the new hash, and if possible with only the changes.
     since: Option<String>,
 }

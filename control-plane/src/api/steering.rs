@@ -16,16 +16,14 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::{
-    certificate::{
-        acme::{ACME_CHALLENGE_PATH, acme_challenge_response},
-        names::AUTO,
-    },
-    site::normal_host,
-    wire::{RankedEdge, visit},
+use certificate::{
+    acme::{ACME_CHALLENGE_PATH, acme_challenge_response},
+    names::AUTO,
 };
 use runtime::forwarded::{self, Scheme};
+use site::normal_host;
 use tracing::debug;
+use wire::{RankedEdge, visit};
 
 use super::App;
 use crate::{

@@ -9,13 +9,11 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use cluster::{
-    membership::node::{NodeId, NodeInfo, Role},
-    wire::METRICS,
-};
+use membership::node::{NodeId, NodeInfo, Role};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 use settings::host::{strip_brackets, without_port};
+use wire::METRICS;
 
 use super::{
     ApiError, App,

@@ -14,12 +14,10 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, Uri},
     response::Response,
 };
-use cluster::{
-    membership::node::{NodeId, Role},
-    wire::{NODES, TRUST, Trust},
-};
+use membership::node::{NodeId, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use wire::{NODES, TRUST, Trust};
 
 use super::{
     ApiError, App,

@@ -8,14 +8,12 @@ use axum::{
     http::{Method, StatusCode},
     response::{IntoResponse, Response},
 };
-use cluster::{
-    crypto::tunnel::{TunnelSecret, TunnelToken},
-    membership::node::{NodeId, NodeInfo, Role},
-    site::{keys::TUNNELS_SINCE, origin::check_tunnel_name},
-    wire::Tunnel,
-};
+use crypto::tunnel::{TunnelSecret, TunnelToken};
+use membership::node::{NodeId, NodeInfo, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use site::{keys::TUNNELS_SINCE, origin::check_tunnel_name};
+use wire::Tunnel;
 
 use super::{
     ApiError, App,

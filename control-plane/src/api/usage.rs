@@ -14,12 +14,10 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::{
-    membership::node::NodeId,
-    wire::{
-        SHARES_MAX, SUMMARIES, SUMMARIES_BYTES_MAX, Share, Summaries, SummariesAck, TOP,
-        TopResponse, USAGE, UsageResponse, top_k::TopNames,
-    },
+use membership::node::NodeId;
+use wire::{
+    SHARES_MAX, SUMMARIES, SUMMARIES_BYTES_MAX, Share, Summaries, SummariesAck, TOP, TopResponse,
+    USAGE, UsageResponse, top_k::TopNames,
 };
 
 use super::{
@@ -382,7 +380,7 @@ async fn top(
 
 #[cfg(test)]
 mod tests {
-    use cluster::geo::GeoDb;
+    use geo::GeoDb;
 
     use super::*;
 

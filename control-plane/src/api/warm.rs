@@ -9,13 +9,13 @@ use axum::{
     http::{HeaderValue, Method, StatusCode, header::RETRY_AFTER},
     response::{IntoResponse, Response},
 };
-use cluster::{
-    membership::node::{NodeId, Role},
-    purge_dialects::SiteUrl,
-    site::{Site, SiteMap},
-    wire::{NodeStatus, WARM, WARM_URL_BYTES_MAX, WarmList, WarmRequest, WarmStatus},
-};
+use membership::node::{NodeId, Role};
 use settings::url_list;
+use site::{Site, SiteMap};
+use wire::{
+    NodeStatus, WARM, WARM_URL_BYTES_MAX, WarmList, WarmRequest, WarmStatus,
+    purge_dialects::SiteUrl,
+};
 
 use super::{
     ApiError, App,
@@ -240,10 +240,8 @@ fn nodes(request: &WarmRequest, statuses: &[NodeStatus]) -> Result<Vec<NodeId>, 
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        membership::node::{Load, Phase},
-        site::private_origins::PrivateOrigins,
-    };
+    use membership::node::{Load, Phase};
+    use site::private_origins::PrivateOrigins;
 
     use super::*;
     use crate::sites::snapshot::{Record, Records};

@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::wire::withdrawal_id;
 use tracing::warn;
+use wire::withdrawal_id;
 
 use super::App;
 use crate::access::rights::Caller;

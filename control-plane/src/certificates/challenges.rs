@@ -8,17 +8,15 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{
-    certificate::acme::{AcmeChallenges, ChallengeKind, self_check},
-    membership::node::NodeInfo,
-    wire::acme_challenge_name,
-};
+use certificate::acme::{AcmeChallenges, ChallengeKind, self_check};
+use membership::node::NodeInfo;
 use runtime::{net::Net, sync::locked, timer::TimeLimit};
 use tokio::{
     sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 use tracing::warn;
+use wire::acme_challenge_name;
 
 use super::{
     Certificates, CertificatesError,

@@ -6,15 +6,13 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{
-    certificate::Certificate,
-    site::Site,
-    tls::{ClientSchemes, Identities, Identity},
-    wire::CertificateKind,
-};
+use certificate::Certificate;
 use runtime::{clock::Clock, sync::locked, task::spawn_blocking};
+use site::Site;
+use tls::{ClientSchemes, Identities, Identity};
 use tokio::sync::watch;
 use tracing::warn;
+use wire::CertificateKind;
 
 use super::{Certificates, snapshot::Snapshot};
 use crate::sites::snapshot::Snapshot as Sites;

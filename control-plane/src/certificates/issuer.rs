@@ -12,20 +12,18 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{
-    certificate::{
-        acme::{AccountKey, Acme, Client, LETS_ENCRYPT},
-        authority::{Authority, cluster_name, created_ms},
-        orders::{Orders, Record, Storage},
-        renewal::Validity,
-    },
-    crypto::sealed,
-    membership::node::NodeId,
-    wire::CertificateKind,
+use certificate::{
+    acme::{AccountKey, Acme, Client, LETS_ENCRYPT},
+    authority::{Authority, cluster_name, created_ms},
+    orders::{Orders, Record, Storage},
+    renewal::Validity,
 };
+use crypto::sealed;
+use membership::node::NodeId;
 use runtime::{clock::Clock, net::Net, sync::publish, task::spawn_blocking};
 use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
+use wire::CertificateKind;
 
 use super::{
     Certificates, CertificatesError, Replacement,

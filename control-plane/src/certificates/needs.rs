@@ -3,14 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    certificate::{
-        names::{AUTO, INTERNAL, is_public, strip_brackets},
-        split_restriction,
-    },
-    site::Site,
-    wire::{CERTIFICATES_MAX, CertificateKind},
+use certificate::{
+    names::{AUTO, INTERNAL, is_public, strip_brackets},
+    split_restriction,
 };
+use site::Site;
+use wire::{CERTIFICATES_MAX, CertificateKind};
 
 use super::snapshot::Snapshot;
 
@@ -178,7 +176,7 @@ impl NeededCertificates {
 }
 
 /// Returns the names under which edges serve a site when visitors are steered to them.
-/// [`SiteMap::with_own_name`](cluster::site::SiteMap::with_own_name) is the reverse mapping.
+/// [`SiteMap::with_own_name`](site::SiteMap::with_own_name) is the reverse mapping.
 fn own_names(site: &Site, context: &CertificateContext, is_only: bool) -> Vec<String> {
     let mut names = Vec::new();
     for url in &context.advertised {
@@ -220,7 +218,7 @@ pub(crate) fn warnings(
     if let Some(name) = &site.client_certificate {
         match snapshot.get(name) {
             None => warnings.push(missing(name)),
-            Some(stored) if cluster::certificate::excludes_client_use(&stored.chain) => {
+            Some(stored) if certificate::excludes_client_use(&stored.chain) => {
                 warnings.push(format!(
                     "origins may refuse the certificate {name:?}: \
                      upload one with the extended key usage clientAuth"

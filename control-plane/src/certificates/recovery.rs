@@ -1,10 +1,8 @@
 //! Merges the certificates of a backup and of the edges into the store.
 
-use cluster::{
-    certificate::Certificate,
-    replica::{Replica, decrypt_certificate},
-    wire::{LastChange, LastChanges},
-};
+use certificate::Certificate;
+use replica::{Replica, decrypt_certificate};
+use wire::{LastChange, LastChanges};
 
 use super::{
     Certificates, CertificatesError, Replacement, damaged, read,

@@ -1,6 +1,6 @@
 //! Re-encrypts the stored private keys after the cluster secret has changed.
 
-use cluster::crypto::sealed;
+use crypto::sealed;
 use tracing::{info, warn};
 
 use super::{

@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::{
-    certificate::{Certificate, authority::root_name, orders::Record},
-    wire::{
-        CERTIFICATE_PAGE_BYTES_MAX, CaAge, CertificatePage, LastChange, LastChanges,
-        SealedCertificate, Zone,
-    },
-};
+use certificate::{Certificate, authority::root_name, orders::Record};
 use runtime::debug_by_name;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use wire::{
+    CERTIFICATE_PAGE_BYTES_MAX, CaAge, CertificatePage, LastChange, LastChanges, SealedCertificate,
+    Zone,
+};
 
 use crate::store::Change;
 
@@ -65,7 +63,7 @@ pub(crate) struct StoredCertificate {
     /// The certificate's source: the uploader's name, `ACME`, or the internal CA.
     pub by: String,
     pub chain: String,
-    /// The private key as PEM, [sealed](cluster::crypto::sealed) for the certificate's ID.
+    /// The private key as PEM, [sealed](crypto::sealed) for the certificate's ID.
     pub key: String,
     /// The hosts and addresses that the certificate covers.
     pub names: Vec<String>,
@@ -284,7 +282,7 @@ impl Snapshot {
         CertificatePage {
             changes,
             ca: self.internal_ca.as_ref().and_then(|ca| ca.age()),
-            store: cluster::wire::StoreId::default(),
+            store: wire::StoreId::default(),
             outdated_through: 0,
             version: self.version,
             through,
@@ -428,7 +426,7 @@ mod tests {
 
     #[test]
     fn many_certificates_come_in_pages() {
-        let bytes = cluster::certificate::PEM_BYTES_MAX;
+        let bytes = certificate::PEM_BYTES_MAX;
         let ids: Vec<_> = (0..40).map(|n| format!("{n:02}")).collect();
         let all: Vec<_> = (1..).zip(&ids).map(|(n, id)| (&**id, n, bytes)).collect();
         let snapshot = snapshot(&all, 50);

@@ -3,16 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    certificate::{
-        orders::{Record, UNREACHABLE_HINT},
-        renewal::Validity,
-    },
-    membership::node::NodeId,
-    site::Site,
-    wire::{CertificateKind, CertificateState, CertificateStatus},
+use certificate::{
+    orders::{Record, UNREACHABLE_HINT},
+    renewal::Validity,
 };
+use membership::node::NodeId;
 use runtime::process::metrics::set;
+use site::Site;
+use wire::{CertificateKind, CertificateState, CertificateStatus};
 
 use super::{
     needs::{CertificateContext, NeededCertificates, UnissuableReason, is_covered},
@@ -234,7 +232,7 @@ pub(crate) fn state(stored: &StoredCertificate, now_s: u64) -> CertificateState 
 
 #[cfg(test)]
 mod tests {
-    use cluster::certificate::{
+    use certificate::{
         acme::Fault,
         orders::{FailedOrders, Reach},
     };
@@ -367,7 +365,7 @@ mod tests {
 
     #[test]
     fn hosts_over_the_limit_are_reported() {
-        let hosts = (0..=cluster::wire::CERTIFICATES_MAX).map(|n| format!("{n}.internal"));
+        let hosts = (0..=wire::CERTIFICATES_MAX).map(|n| format!("{n}.internal"));
         let mut site = sites().remove(4);
         site.hosts = hosts.collect();
         let view = View {

@@ -1,6 +1,6 @@
 //! Tests of certificates in a store that two control planes share.
 
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::wire::CertificateKind;
+use wire::CertificateKind;
 
 use super::{needs::NeededCertificates, snapshot::Snapshot};
 
@@ -57,7 +57,7 @@ impl UnusedCertificates {
 
 #[cfg(test)]
 mod tests {
-    use cluster::site::Site;
+    use site::Site;
 
     use super::*;
     use crate::{

@@ -2,14 +2,12 @@
 
 use std::collections::HashSet;
 
-use cluster::{
-    certificate::{
-        Certificate,
-        names::{AUTO, INTERNAL, strip_brackets},
-        split_restriction,
-    },
-    site::{Site, SiteMap},
+use certificate::{
+    Certificate,
+    names::{AUTO, INTERNAL, strip_brackets},
+    split_restriction,
 };
+use site::{Site, SiteMap};
 
 use super::{needs::uncovered, snapshot::StoredCertificate};
 
@@ -147,7 +145,7 @@ pub(crate) fn validate<'a>(
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
-    use cluster::certificate::authority::Authority;
+    use certificate::authority::Authority;
 
     use super::*;
 

@@ -11,10 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{ArgGroup, Args};
-use cluster::{
-    membership::node::NodeId,
-    wire::{ADOPTION, COPIES, NODES},
-};
+use membership::node::NodeId;
 use runtime::{
     clock::Clock,
     net::SystemNet,
@@ -23,6 +20,7 @@ use runtime::{
         replace::{Readers, replace_concurrently},
     },
 };
+use wire::{ADOPTION, COPIES, NODES};
 
 use super::{
     Api, ServeArguments,

@@ -8,17 +8,15 @@ use std::{
 use anyhow::Context;
 use axum::http::Method;
 use bytes::Bytes;
+use certificate::PEM_BYTES_MAX;
 use clap::{Args, Subcommand};
-use cluster::{
-    certificate::PEM_BYTES_MAX,
-    membership::node::NodeId,
-    wire::{
-        CERTIFICATES, CertificatePut, CertificatePutResponse, CertificateState, CertificateStatus,
-        CertificatesResponse,
-    },
-};
+use membership::node::NodeId;
 use runtime::clock::Clock;
 use settings::text;
+use wire::{
+    CERTIFICATES, CertificatePut, CertificatePutResponse, CertificateState, CertificateStatus,
+    CertificatesResponse,
+};
 
 use super::{Api, ago, client::path_of, print, table, tables::plain};
 use crate::{api::CERTIFICATE_AUTHORITY, store::json};

@@ -3,17 +3,15 @@
 use std::{io::Read, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context, anyhow, bail};
+use api_client::{Client, ClientLimits, read_body};
 use axum::http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use bytes::Bytes;
 use clap::Args;
-use cluster::{
-    http_client::{Client, ClientLimits, read_body},
-    tls::client::{Connector, TlsFiles},
-    wire::{CERTIFICATES, ErrorResponse, PEERS, PURGES, SITES},
-};
 use runtime::net::SystemNet;
 use serde::de::DeserializeOwned;
 use settings::text;
+use tls::client::{Connector, TlsFiles};
+use wire::{CERTIFICATES, ErrorResponse, PEERS, PURGES, SITES};
 
 use super::{print, tables::plain};
 use crate::{

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::Args;
-use cluster::wire::EXPLAIN;
+use wire::EXPLAIN;
 
 use super::{Api, client::encoded, doctor::wrapped};
 use crate::api::explain::Explanation;

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use cluster::object::manifest::{PIECE_BYTES, PieceHash, content_hash, hash_in_hex};
+use object::manifest::{PIECE_BYTES, PieceHash, content_hash, hash_in_hex};
 
 use super::print;
 
@@ -58,7 +58,7 @@ fn hash_of(mut body: impl Read) -> anyhow::Result<PieceHash> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::object::manifest::content_hash_of;
+    use object::manifest::content_hash_of;
 
     use super::*;
 

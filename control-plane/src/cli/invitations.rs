@@ -5,9 +5,9 @@ use std::io::{self, IsTerminal as _};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::Args;
-use cluster::wire::INVITATIONS;
 use runtime::clock::Clock;
 use settings::quantity::Span;
+use wire::INVITATIONS;
 
 use super::{Api, ago, client::path_of, table, tokens::print_stderr};
 use crate::{
@@ -148,7 +148,7 @@ fn refused_table(list: &InvitationList) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::crypto::identity::NodeKey;
+    use crypto::identity::NodeKey;
 
     use super::*;
     use crate::{cli::tests::assert_fits, trust::invitations::Attempt};

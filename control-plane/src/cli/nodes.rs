@@ -9,10 +9,8 @@ use anyhow::bail;
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use cluster::{
-    membership::node::{Load, NodeId},
-    wire::{DrainResponse, NODES, NodesResponse},
-};
+use membership::node::{Load, NodeId};
+use wire::{DrainResponse, NODES, NodesResponse};
 
 use super::{Api, client::parsed, invitations, pause, secret, tables::nodes_table, watch::Watch};
 use crate::api::trust::{ForgottenEdge, TrustOutcome};

@@ -9,10 +9,8 @@ use anyhow::bail;
 use axum::http::Method;
 use bytes::Bytes;
 use clap::Args;
-use cluster::{
-    site::Site,
-    wire::{PREVIEW, Preview},
-};
+use site::Site;
+use wire::{PREVIEW, Preview};
 
 use super::{
     Api,

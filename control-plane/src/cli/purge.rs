@@ -8,15 +8,13 @@ use anyhow::{Context, anyhow, ensure};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use cluster::{
-    purge::Scope,
-    wire::{
-        PURGE_PAGE_MAX, PURGES, PurgePage, PurgeReceipt, PurgeRequest, PurgeState, PurgeStatus,
-        PurgeWait,
-    },
-};
+use purge::Scope;
 use settings::url_list;
 use tokio::time::Instant;
+use wire::{
+    PURGE_PAGE_MAX, PURGES, PurgePage, PurgeReceipt, PurgeRequest, PurgeState, PurgeStatus,
+    PurgeWait,
+};
 
 use self::batches::{PurgeUrl, batches};
 use super::{
@@ -398,7 +396,7 @@ fn scopes(scopes: &[Scope]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::purge::{Position, Purge, Record};
+    use purge::{Position, Purge, Record};
 
     use super::*;
     use crate::cli::tests::assert_fits;

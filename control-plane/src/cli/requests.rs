@@ -1,8 +1,8 @@
 //! `control-plane requests`: the recent requests of all edges, filtered and grouped.
 
 use clap::Args;
-use cluster::wire::{REQUESTS, RecentRequest, RequestRow};
 use runtime::clock::utc;
+use wire::{REQUESTS, RecentRequest, RequestRow};
 
 use super::{Api, client::encoded, doctor::wrapped, table, tables::plain};
 use crate::api::requests::RecentRequests;

@@ -8,7 +8,8 @@ use std::{
 use axum::http::Method;
 use bytes::Bytes;
 use clap::Subcommand;
-use cluster::{crypto::secret::read_for_import, membership::node::NodeId};
+use crypto::secret::read_for_import;
+use membership::node::NodeId;
 use tokio::time::Instant;
 
 use super::{Api, client::parsed, pause, progress::ProgressLine};

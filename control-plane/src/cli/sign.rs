@@ -4,9 +4,9 @@ use std::{net::IpAddr, path::PathBuf};
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use cluster::site::{secret, signed};
 use runtime::clock::Clock;
 use settings::{quantity::Span, text};
+use site::{secret, signed};
 
 use super::print;
 

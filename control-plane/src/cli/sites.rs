@@ -7,18 +7,16 @@ use std::{collections::BTreeMap, process::ExitCode};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use cluster::{
-    site::{
-        Site,
-        switches::{Maintenance, Switches},
-    },
-    wire::{
-        SITES, SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SitesPut,
-        SitesPutResponse, SitesResponse,
-    },
-};
 use runtime::clock::utc;
 use settings::network::Network;
+use site::{
+    Site,
+    switches::{Maintenance, Switches},
+};
+use wire::{
+    SITES, SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SitesPut,
+    SitesPutResponse, SitesResponse,
+};
 
 use self::file::{FileSite, SiteFile};
 use super::{
@@ -558,7 +556,7 @@ fn history_table(history: &SiteHistory) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::SiteVersion;
+    use wire::SiteVersion;
 
     use super::*;
     use crate::cli::tests::assert_fits;

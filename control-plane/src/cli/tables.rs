@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{
-    membership::node::{NodeId, Phase, Role},
-    wire::{EdgesResponse, LinkKind, NodeStatus, NodesResponse, PeersResponse, Place},
-};
+use membership::node::{NodeId, Phase, Role};
+use wire::{EdgesResponse, LinkKind, NodeStatus, NodesResponse, PeersResponse, Place};
 
 pub(super) fn nodes_table(response: &NodesResponse) -> String {
     let rows = response.nodes.iter().map(|node| {
@@ -245,13 +243,11 @@ pub(super) fn table<const N: usize>(
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        membership::{
-            node::{Load, NodeInfo},
-            view::ClusterView,
-        },
-        wire::{QuarantinedNode, RankedPeer, RevokedNode, SameId},
+    use membership::{
+        node::{Load, NodeInfo},
+        view::ClusterView,
     };
+    use wire::{QuarantinedNode, RankedPeer, RevokedNode, SameId};
 
     use super::*;
     use crate::{
@@ -273,7 +269,7 @@ mod tests {
         let mut node = NodeInfo::new(long.parse().unwrap(), Role::Control);
         node.region = "eu\x1b[31m-central-1-and-more".into();
         node.phase = Phase::Draining;
-        node.location = cluster::geo::GeoPoint::new(-50.111_111, -108.682_222);
+        node.location = geo::GeoPoint::new(-50.111_111, -108.682_222);
         node.sites_version = 1_780_000_000_000;
         node.load = Load {
             in_flight: 12_345,
@@ -350,7 +346,7 @@ mod tests {
         assert_fits(&edges_table(&EdgesResponse {
             client: "1.2.3.4".into(),
             location: None,
-            edges: vec![cluster::wire::RankedEdge {
+            edges: vec![wire::RankedEdge {
                 id: node.id,
                 region: long.clone(),
                 http: long.clone(),
@@ -360,11 +356,9 @@ mod tests {
                 score: 12_345.6,
             }],
         }));
-        assert_fits(&crate::cli::sites::sites_table(
-            &cluster::wire::SitesResponse {
-                version: 1,
-                sites: vec![cluster::site::Site::new(&long, &[&long, &long], &[&long])],
-            },
-        ));
+        assert_fits(&crate::cli::sites::sites_table(&wire::SitesResponse {
+            version: 1,
+            sites: vec![site::Site::new(&long, &[&long, &long], &[&long])],
+        }));
     }
 }

@@ -8,11 +8,11 @@ use std::{
 };
 
 use clap::Args;
-use cluster::wire::{Figures, NamedFigures, SUMMARY_INTERVAL, Share, TOP, TopResponse};
 use runtime::clock::utc;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
+use wire::{Figures, NamedFigures, SUMMARY_INTERVAL, Share, TOP, TopResponse};
 
 use super::{
     Api,

@@ -1,10 +1,8 @@
 //! `control-plane usage`: a month's traffic, in a form suitable for invoices.
 
 use clap::{Args, ValueEnum};
-use cluster::{
-    membership::node::NodeId,
-    wire::{Figures, Part, Period, USAGE, UsageResponse},
-};
+use membership::node::NodeId;
+use wire::{Figures, Part, Period, USAGE, UsageResponse};
 
 use super::{Api, client::encoded, print, table};
 use crate::usage::calendar::{date, minute_of, timestamp};
@@ -266,7 +264,7 @@ pub(super) fn percent(part: u64, of: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::MissingEdge;
+    use wire::MissingEdge;
 
     use super::*;
     use crate::cli::tests::assert_fits;

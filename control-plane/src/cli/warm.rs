@@ -6,11 +6,9 @@ use anyhow::bail;
 use axum::http::Method;
 use bytes::Bytes;
 use clap::Args;
-use cluster::{
-    membership::node::NodeId,
-    wire::{WARM, WarmList, WarmNode, WarmRequest, WarmState, WarmStatus},
-};
+use membership::node::NodeId;
 use tokio::time::Instant;
+use wire::{WARM, WarmList, WarmNode, WarmRequest, WarmState, WarmStatus};
 
 use super::{
     Api, client::parsed, pause, per_second, progress::ProgressLine, table, text_of, watch::Watch,
@@ -186,7 +184,7 @@ fn progress(status: &WarmStatus, elapsed: Duration) -> String {
 fn status_text(status: &WarmStatus) -> String {
     let rows = status.nodes.iter().map(|node| {
         let from = |source| node.sources.get(&source).map_or(0, |tally| tally.objects);
-        use cluster::wire::WarmSource::{Home, Origin, Peer, Stored};
+        use wire::WarmSource::{Home, Origin, Peer, Stored};
         [
             node.node.to_string(),
             format!("{}/{}", node.done + node.failed, status.urls),
@@ -249,7 +247,7 @@ fn jobs_table(list: &WarmList) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::{WarmFailure, WarmSource, WarmTally};
+    use wire::{WarmFailure, WarmSource, WarmTally};
 
     use super::*;
     use crate::cli::tests::assert_fits;

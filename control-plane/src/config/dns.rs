@@ -5,14 +5,12 @@ use std::{
     path::PathBuf,
 };
 
-use cluster::{
-    geo::GeoPoint,
-    wire::{LocatedNetwork, Zone, ZoneRecord},
-};
+use geo::GeoPoint;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, bad, require};
 use steering::dns::{client::PORT, zone_file};
+use wire::{LocatedNetwork, Zone, ZoneRecord};
 
 use crate::nodes::topology::geolocation::NetworkPlace;
 

@@ -5,10 +5,10 @@ use std::{
     time::Duration,
 };
 
-use cluster::tls::client::{TlsFileError, TlsFiles};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, bad, host_and_port, quantity::Span, require, text};
+use tls::client::{TlsFileError, TlsFiles};
 
 use crate::store::EtcdConfig;
 

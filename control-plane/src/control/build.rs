@@ -2,17 +2,14 @@
 
 use std::{collections::HashMap, mem, net::SocketAddr, path::Path, sync::Arc};
 
-use cluster::{
-    crypto::{
-        identity::{KEY_FILE, NodeKey},
-        secret::{load_or_generate, local::SECRET_FILE},
-    },
-    link::{Links, LinksParts, auth::Signer},
-    membership::{
-        Membership, MembershipConfig,
-        node::{NodeInfo, Phase, Role},
-    },
-    timeouts,
+use crypto::{
+    identity::{KEY_FILE, NodeKey},
+    secret::{load_or_generate, local::SECRET_FILE},
+};
+use link::{Links, LinksParts, auth::Signer};
+use membership::{
+    Membership, MembershipConfig,
+    node::{NodeInfo, Phase, Role},
 };
 use runtime::{
     clock::Clock,
@@ -22,6 +19,7 @@ use runtime::{
 use serde::Deserialize;
 use tokio::sync::watch;
 use tracing::{info, warn};
+use wire::timeouts;
 
 use super::{Control, Environment, Listeners, StartError};
 use crate::{

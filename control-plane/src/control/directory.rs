@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::crypto::secret::ClusterSecret;
+use crypto::secret::ClusterSecret;
 use runtime::{conditions::Condition, task::spawn_blocking};
 use tokio::time::sleep;
 use tracing::warn;

@@ -2,7 +2,9 @@
 
 use std::{io, net::SocketAddr, path::PathBuf};
 
-use cluster::{crypto::secret::SecretError, geo::GeoError, membership::MembershipError};
+use crypto::secret::SecretError;
+use geo::GeoError;
+use membership::MembershipError;
 
 use crate::{
     certificates::CertificatesError,

@@ -16,16 +16,14 @@ use axum::{
     response::Response,
 };
 use bytes::BytesMut;
-use cluster::{
-    link::{AcceptedConnection, Links},
-    tls::accept::{AcceptError, Acceptor},
-};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
+use link::{AcceptedConnection, Links};
 use runtime::net::{BoxStream, Listener, PrefixedStream};
+use tls::accept::{AcceptError, Acceptor};
 use tokio::{
     io::AsyncWriteExt as _,
     sync::{Notify, Semaphore, watch},
@@ -191,7 +189,7 @@ fn http_builder(is_link: bool) -> auto::Builder<TokioExecutor> {
         // Purge plugins often close without waiting for the response; the request must still be processed.
         .half_close(true)
         .header_read_timeout(HEAD_TIMEOUT)
-        .max_headers(cluster::object::manifest::STORED_HEADERS_MAX)
+        .max_headers(object::manifest::STORED_HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
     builder
         .http2()

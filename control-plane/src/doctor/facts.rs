@@ -6,13 +6,11 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{
-    membership::node::{NodeId, Role},
-    site::Site,
-    wire::{
-        CertificateStatus, ClockSkew, EdgeHealth, NodeStatus, Overload, QuarantinedNode,
-        RefusedLink, SameId,
-    },
+use membership::node::{NodeId, Role};
+use site::Site;
+use wire::{
+    CertificateStatus, ClockSkew, EdgeHealth, NodeStatus, Overload, QuarantinedNode, RefusedLink,
+    SameId,
 };
 
 use super::{
@@ -55,14 +53,14 @@ pub(crate) struct Facts {
     /// The tunnels whose secret a revoked node knows, each with such a node.
     pub exposed_tunnels: Vec<(String, NodeId)>,
     /// The identity of the store.
-    pub store_id: cluster::wire::StoreId,
+    pub store_id: wire::StoreId,
     /// The live control planes whose purge log is not that of this one.
     pub other_stores: Vec<NodeId>,
     pub sites: Vec<Arc<Site>>,
     /// The recent traffic, by site.
-    pub traffic: BTreeMap<Arc<str>, cluster::wire::Traffic>,
+    pub traffic: BTreeMap<Arc<str>, wire::Traffic>,
     /// The histories of some sites whose visitors fail.
-    pub histories: BTreeMap<String, cluster::wire::SiteHistory>,
+    pub histories: BTreeMap<String, wire::SiteHistory>,
     /// What is known from this check and earlier ones.
     pub memory: super::memory::Memory,
     /// The edges that have shut down cleanly, each with the time in Unix milliseconds.
@@ -222,7 +220,7 @@ impl Facts {
 
     /// Returns the edges that keep sites, certificates or revocations that the store lacks.
     pub(crate) fn edges_with_lost_state(&self) -> impl Iterator<Item = &NodeStatus> {
-        let is_kept = |source: &cluster::wire::StoreId| !self.store_id.may_remove_from(*source);
+        let is_kept = |source: &wire::StoreId| !self.store_id.may_remove_from(*source);
         let edges = self.health_reports();
         let edges = edges.filter(move |(_, health)| health.stores.iter().any(is_kept));
         edges.map(|(node, _)| &node.status)

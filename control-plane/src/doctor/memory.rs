@@ -2,11 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::{
-    membership::node::NodeId,
-    site::Site,
-    wire::{Regression, Traffic},
-};
+use membership::node::NodeId;
+use site::Site;
+use wire::{Regression, Traffic};
 
 /// How long a response may be in a site's recent traffic, in milliseconds.
 const RECENT_MS: u64 = 45_000;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::certificate::names::is_public;
+use certificate::names::is_public;
 use runtime::net::Net;
 use steering::dns::client::Rtype;
 use tokio::{

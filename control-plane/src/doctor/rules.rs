@@ -13,7 +13,7 @@ mod overload;
 mod sites;
 mod visits;
 
-use cluster::membership::node::Role;
+use membership::node::Role;
 
 use super::{Facts, Severity};
 
@@ -182,10 +182,8 @@ fn truncate(mut found: Vec<Finding>) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        membership::node::{Load, Phase},
-        wire::{EdgeHealth, LinkKind, NodeStatus},
-    };
+    use membership::node::{Load, Phase};
+    use wire::{EdgeHealth, LinkKind, NodeStatus};
 
     use super::*;
     use crate::doctor::{Health, MissingPurges, NodeFacts};

@@ -12,8 +12,8 @@ use std::{
     sync::Arc,
 };
 
-use cluster::membership::outward_address;
 use futures_util::{StreamExt as _, stream};
+use membership::outward_address;
 use runtime::{task::spawn_blocking, timer::TimeLimit};
 use tokio::{task::JoinSet, time::timeout};
 

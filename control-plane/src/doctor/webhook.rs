@@ -7,15 +7,13 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{anyhow, ensure};
+use api_client::{Client, ClientLimits};
 use axum::http::{Request, StatusCode, header};
 use bytes::Bytes;
-use cluster::{
-    http_client::{Client, ClientLimits},
-    membership::node::{NodeId, Role},
-    tls::client::Connector,
-};
+use membership::node::{NodeId, Role};
 use runtime::{conditions::Condition, net::Net, process::json_file, task::spawn_blocking};
 use serde::Serialize;
+use tls::client::Connector;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},

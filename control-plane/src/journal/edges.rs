@@ -2,12 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    membership::node::{NodeId, Role},
-    wire::Trust,
-};
+use membership::node::{NodeId, Role};
 use runtime::clock::Clock;
 use tokio::{sync::watch, time::Instant};
+use wire::Trust;
 
 use super::{Entry, Journal};
 use crate::nodes::topology::Topology;

@@ -4,20 +4,18 @@ pub(crate) mod query;
 
 use std::{sync::Arc, time::Duration};
 
+use api_client::{Connection, read_body};
 use bytes::Bytes;
-use cluster::{
-    http_client::{Connection, read_body},
-    link::{
-        LinkPeer, Links,
-        auth::{self, Signer},
-    },
-    membership::node::NodeId,
-    wire::ErrorResponse,
-};
 use hyper::{Request, Response, StatusCode, body::Incoming, header, http::request};
+use link::{
+    LinkPeer, Links,
+    auth::{self, Signer},
+};
+use membership::node::NodeId;
 use runtime::{clock::Clock, net::Net};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
+use wire::ErrorResponse;
 
 /// Maximum size of an error response that is read for its reason.
 const ERROR_BYTES_MAX: usize = 16 << 10;

@@ -8,10 +8,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::{
-    membership::node::NodeId,
-    object::audit::{AuditVerdict, OriginResponse, compare},
-};
+use membership::node::NodeId;
+use object::audit::{AuditVerdict, OriginResponse, compare};
 use runtime::sync::locked;
 
 /// Maximum number of accusations per node and minute.

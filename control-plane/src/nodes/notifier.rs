@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::membership::node::{NodeId, Role};
+use membership::node::{NodeId, Role};
 use runtime::timer::TimeLimit;
 use tokio::{
     sync::watch,

@@ -4,10 +4,8 @@ pub mod rank;
 
 use std::sync::Arc;
 
-use cluster::{
-    site::{Site, https::PlainHttp},
-    wire::RankedEdge,
-};
+use site::{Site, https::PlainHttp};
+use wire::RankedEdge;
 
 /// Edges whose score is within this margin of the best are treated as equal. Client locations are accurate to about a
 /// hundred kilometres, which adds about this much latency.
@@ -111,7 +109,7 @@ pub(crate) fn location(base: &str, host: &str, path_and_query: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::Load;
+    use membership::node::Load;
 
     use super::*;
 

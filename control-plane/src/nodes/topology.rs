@@ -12,14 +12,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    geo::GeoPoint,
-    membership::{
-        Membership,
-        node::{NodeId, NodeInfo, Phase, Role},
-        view::{ClusterView, DuplicateId},
-    },
-    wire::{LinkKind, NodeStatus, Place},
+use geo::GeoPoint;
+use membership::{
+    Membership,
+    node::{NodeId, NodeInfo, Phase, Role},
+    view::{ClusterView, DuplicateId},
 };
 use runtime::{net::Net, timer::TimeLimit};
 use tokio::{
@@ -28,6 +25,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tracing::debug;
+use wire::{LinkKind, NodeStatus, Place};
 
 use self::geolocation::{Geolocator, configured_location, point_of};
 use crate::nodes::steer::rank::PlacedNode;
@@ -99,11 +97,11 @@ impl Topology {
             .filter(|node| node.role == Role::Edge)
     }
 
-    /// Returns the live nodes that may lack a site's [required key](cluster::site::Site::required_key), with their
+    /// Returns the live nodes that may lack a site's [required key](site::Site::required_key), with their
     /// generation of site keys.
     pub(crate) fn lacking_site_keys(&self) -> BTreeMap<NodeId, (Role, u32)> {
         let nodes = self.live.values().map(|located| &*located.node);
-        let older = nodes.filter(|node| node.site_keys < cluster::site::keys::newest_generation());
+        let older = nodes.filter(|node| node.site_keys < site::keys::newest_generation());
         older
             .map(|node| (node.id.clone(), (node.role, node.site_keys)))
             .collect()
@@ -375,7 +373,7 @@ async fn look_up(net: Arc<dyn Net>, host: String) -> (String, Option<IpAddr>) {
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::Role;
+    use membership::node::Role;
 
     use super::*;
     use crate::nodes::topology::geolocation::NetworkPlace;
@@ -415,7 +413,7 @@ mod tests {
                 latitude: Some(1.0),
                 longitude: Some(2.0),
             }],
-            Some(cluster::geo::GeoDb::built_in()),
+            Some(geo::GeoDb::built_in()),
         );
         let located = |peer: &str, http: &str, gossip: &str, at: Option<GeoPoint>| {
             let mut node = NodeInfo::new("e".parse().unwrap(), Role::Edge);

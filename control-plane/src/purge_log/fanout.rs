@@ -8,11 +8,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use cluster::{
-    membership::node::{NodeId, Role},
-    purge::Position,
-    wire::{ClockSkew, PURGE_PAGE_MAX, PURGES, PurgeApplied, PurgePage, PurgePush},
-};
+use membership::node::{NodeId, Role};
+use purge::Position;
 use runtime::{sync::publish, timer::TimeLimit};
 use tokio::{
     sync::{mpsc, watch},
@@ -20,6 +17,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 use tracing::{debug, info};
+use wire::{ClockSkew, PURGE_PAGE_MAX, PURGES, PurgeApplied, PurgePage, PurgePush};
 
 use super::{
     LogUpdate, PurgeLog,

@@ -5,17 +5,15 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    membership::{
-        NODES_MAX,
-        node::{NodeId, Phase},
-    },
-    wire::Trust,
+use membership::{
+    NODES_MAX,
+    node::{NodeId, Phase},
 };
 use runtime::clock::Clock;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::sleep};
 use tracing::{debug, warn};
+use wire::Trust;
 
 use super::receipts::Receipts;
 use crate::{
@@ -243,7 +241,7 @@ impl Mirror for KnownEdges {
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::{
+    use membership::{
         node::{NodeInfo, Role},
         view::ClusterView,
     };

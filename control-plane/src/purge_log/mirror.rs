@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use cluster::{
-    membership::node::NodeId,
-    purge::{Position, Record},
-};
+use membership::node::NodeId;
+use purge::{Position, Record};
 use runtime::{clock::Moment, sync::publish};
 use tokio::{
     sync::{mpsc, watch},

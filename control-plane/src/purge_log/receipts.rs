@@ -19,20 +19,18 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::node::NodeId,
-    purge::{Position, Record},
-    site::PURGE_LIMIT_DEFAULT,
-    wire::{Join, PurgeReceipt, PurgeState, PurgeStatus, PurgeWait},
-};
+use membership::node::NodeId;
+use purge::{Position, Record};
 use runtime::{
     clock::{Clock, Moment},
     sync::locked,
 };
+use site::PURGE_LIMIT_DEFAULT;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout_at},
 };
+use wire::{Join, PurgeReceipt, PurgeState, PurgeStatus, PurgeWait};
 
 pub(crate) use self::gossip::{Gossip, GossipEdge};
 use self::{discovery::Discovery, edges::Edges, tracked::TrackedPurge};

@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::purge::{Position, Purge, Record, Scope};
+use purge::{Position, Purge, Record, Scope};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of purge scopes in the log. They take about 300 MB on a control plane; an edge with plenty of memory

@@ -3,16 +3,14 @@
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use axum::http::Uri;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::node::NodeId,
-    replica::fingerprint,
-    site::{
-        BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins,
-        switches::Switches,
-    },
-    wire::{LastChange, SITES_BYTES_MAX, SiteAction},
+use crypto::secret::ClusterSecret;
+use membership::node::NodeId;
+use replica::fingerprint;
+use site::{
+    BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins,
+    switches::Switches,
 };
+use wire::{LastChange, SITES_BYTES_MAX, SiteAction};
 
 use super::{
     defaults,

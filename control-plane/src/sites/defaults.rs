@@ -3,8 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::site::Site;
 use settings::quantity::Span;
+use site::Site;
 
 /// The current generation of defaults. Generation 0, the first preview release, had a first-byte timeout of 15 s and a
 /// between-bytes timeout of 10 s.

@@ -1,7 +1,8 @@
 //! Field-by-field diff of two versions of a site. No I/O.
 
-use cluster::{site::Site, wire::SiteDifference};
 use serde_json::{Map, Value};
+use site::Site;
+use wire::SiteDifference;
 
 /// Maximum number of differences listed. The rest are only counted.
 pub(crate) const DIFFERENCES_MAX: usize = 200;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use cluster::{
-    site::{BadSite, Site},
-    wire::{SiteDraft, TRIAL_URLS_MAX},
-};
+use site::{BadSite, Site};
+use wire::{SiteDraft, TRIAL_URLS_MAX};
 
 use super::{
     ChangeError, Members, Sites,

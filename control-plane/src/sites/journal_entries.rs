@@ -1,6 +1,6 @@
 //! Builds the [journal](crate::journal) entries for site changes. No I/O.
 
-use cluster::wire::{SiteAction, SiteDifference};
+use wire::{SiteAction, SiteDifference};
 
 use super::{
     change::PlannedChange,
@@ -78,7 +78,7 @@ pub(super) fn history(site: &str, past: &[Item]) -> Vec<Entry> {
 mod tests {
     use std::time::Duration;
 
-    use cluster::site::Site;
+    use site::Site;
 
     use super::{
         super::change::{ChangeContext, Precondition, SiteEdit, plan},

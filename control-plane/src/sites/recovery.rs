@@ -6,12 +6,10 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{
-    replica::{Replica, fingerprint},
-    site::{Site, switches::Switches},
-    wire::{Copies, LastChange, LastChanges, SiteAction, SiteDifference},
-};
+use replica::{Replica, fingerprint};
 use runtime::task::spawn_blocking;
+use site::{Site, switches::Switches};
+use wire::{Copies, LastChange, LastChanges, SiteAction, SiteDifference};
 
 use super::{
     OpenError, Sites,

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    replica::fingerprint,
-    site::{Site, private_origins::PrivateOrigins, switches::Switches},
-    wire::{LastChange, SiteAction},
-};
+use crypto::secret::ClusterSecret;
+use replica::fingerprint;
 use runtime::clock::Clock;
+use site::{Site, private_origins::PrivateOrigins, switches::Switches};
 use tracing::info;
+use wire::{LastChange, SiteAction};
 
 use super::{
     OpenError, SitesParts,

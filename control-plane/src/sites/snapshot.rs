@@ -6,17 +6,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    object::manifest::{content_hash_of, hash_in_hex},
-    replica::{fingerprint, prune_deletions},
-    site::{
-        BadSite, Site, SiteMap, keys::newest_generation, private_origins::PrivateOrigins,
-        switches::Switches,
-    },
-    wire::{LastChange, LastChanges, SiteAction, SiteVersion},
-};
+use crypto::secret::ClusterSecret;
+use object::manifest::{content_hash_of, hash_in_hex};
+use replica::{fingerprint, prune_deletions};
 use serde::{Deserialize, Serialize};
+use site::{
+    BadSite, Site, SiteMap, keys::newest_generation, private_origins::PrivateOrigins,
+    switches::Switches,
+};
+use wire::{LastChange, LastChanges, SiteAction, SiteVersion};
 
 use super::{defaults, recent::RecentChanges};
 
@@ -256,7 +254,7 @@ fn allowed_private_origins<'a>(
     }
 }
 
-/// Builds the JSON of a [`SiteSet`](cluster::site::SiteSet) from already serialized sites.
+/// Builds the JSON of a [`SiteSet`](site::SiteSet) from already serialized sites.
 fn set_json<'a>(version: u64, sites: impl Iterator<Item = &'a [u8]> + Clone) -> Bytes {
     let begin = format!("{{\"version\":{version},\"sites\":[");
     let bytes: usize = sites.clone().map(|site| site.len() + 1).sum();
@@ -502,7 +500,7 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
-    use cluster::site::{SiteSet, https::PlainHttp};
+    use site::{SiteSet, https::PlainHttp};
 
     use super::*;
 

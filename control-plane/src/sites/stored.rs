@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use cluster::site::{BadSite, private_origins::PrivateOrigins};
 use futures_util::future::join_all;
 use runtime::task::spawn_blocking;
+use site::{BadSite, private_origins::PrivateOrigins};
 
 use super::{
     OpenError,

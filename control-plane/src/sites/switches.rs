@@ -1,8 +1,8 @@
 //! Changes of a site's switches: maintenance and development mode. They are stored beside the site's settings, so they
 //! also work for sites from a configuration file, and no new version or rollback of the site changes them.
 
-use cluster::site::{BadSite, Site, switches::Switches};
 use runtime::task::spawn_blocking;
+use site::{BadSite, Site, switches::Switches};
 use tracing::info;
 
 use super::{ChangeError, Members, Sites, change::plan_switches};

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{Copies, StoreId, Trust},
-};
+use membership::node::NodeId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use wire::{Copies, StoreId, Trust};
 
 use super::{COMMIT_BYTES_MAX, COMMIT_MAX, Change, Store, StoreError, versions::Document};
 

@@ -25,9 +25,9 @@ use std::{
     time::Duration,
 };
 
-use cluster::tls::client::TlsFiles;
-use runtime::net::Net;
+use runtime::{net::Net, sync::locked};
 use serde::de::IgnoredAny;
+use tls::client::TlsFiles;
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep},
@@ -35,8 +35,6 @@ use tokio::{
 use tracing::{info, warn};
 
 pub(crate) use self::database::Database;
-use runtime::sync::locked;
-
 use self::{
     error::GatewayError,
     gateway::Gateway,

@@ -9,7 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{crypto::identity::PublicKey, membership::node::NodeId};
+use crypto::identity::PublicKey;
+use membership::node::NodeId;
 use runtime::debug_by_name;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

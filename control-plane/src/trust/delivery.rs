@@ -8,15 +8,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::{ClusterSecret, NewSecret},
-    link::LinkPeer,
-    membership::node::NodeId,
-    wire,
-};
+use crypto::secret::{ClusterSecret, NewSecret};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::StatusCode;
+use link::LinkPeer;
+use membership::node::NodeId;
 use runtime::{sync::locked, task::spawn_blocking, timer::TimeLimit};
 use tokio::{
     sync::watch,

@@ -7,16 +7,14 @@
 
 mod invitation;
 
-use cluster::{
-    crypto::{
-        invitation::Token,
-        sealed::{self, UnsealError},
-        secret::ClusterSecret,
-    },
-    wire::Trust,
+use crypto::{
+    invitation::Token,
+    sealed::{self, UnsealError},
+    secret::ClusterSecret,
 };
 use runtime::clock::Clock;
 use tracing::{info, warn};
+use wire::Trust;
 
 pub(crate) use self::invitation::{
     Attempt, Invitation, InvitationRequest, JoinResult, State, format_time,
@@ -281,7 +279,7 @@ pub(crate) fn machines(count: u32) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use cluster::crypto::identity::NodeKey;
+    use crypto::identity::NodeKey;
     use tokio::task::JoinSet;
 
     use super::*;

@@ -1,5 +1,5 @@
 //! Detects edges behind a proxy that does not pass TLS through. Their requests arrive in
-//! [envelopes](cluster::link::envelope), but they cannot verify a control plane at their configured addresses, so they
+//! [envelopes](link::envelope), but they cannot verify a control plane at their configured addresses, so they
 //! reject a new secret from it.
 
 use std::{
@@ -8,13 +8,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    crypto::secret::NewSecret,
-    link::LinkPeer,
-    membership::{NODES_MAX, node::NodeId},
-};
+use crypto::secret::NewSecret;
 use futures_util::{StreamExt as _, stream};
 use hyper::StatusCode;
+use link::LinkPeer;
+use membership::{NODES_MAX, node::NodeId};
 use runtime::{sync::locked, timer::TimeLimit};
 use tokio::time::{Instant, timeout};
 

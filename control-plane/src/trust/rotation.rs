@@ -7,14 +7,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    crypto::{
-        sealed,
-        secret::{self, ClusterSecret, NewSecret},
-    },
-    membership::node::{NodeId, Role},
-    wire::Trust,
+use crypto::{
+    sealed,
+    secret::{self, ClusterSecret, NewSecret},
 };
+use membership::node::{NodeId, Role};
 use runtime::{clock::Clock, sync::locked, timer::TimeLimit};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -22,6 +19,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tracing::{error, info, warn};
+use wire::Trust;
 
 use super::{
     APPLIED_PREFIX, EXPOSED_KEY, RETRY_DELAY, ROTATION_KEY, RotationState, TrustStore, busy,
@@ -663,11 +661,9 @@ impl TrustStore {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        crypto::identity::NodeKey,
-        membership::{node::NodeInfo, view::ClusterView},
-        wire::{ControlPlane, QuarantinedNode, RevokedNode},
-    };
+    use crypto::identity::NodeKey;
+    use membership::{node::NodeInfo, view::ClusterView};
+    use wire::{ControlPlane, QuarantinedNode, RevokedNode};
 
     use super::*;
     use crate::{nodes::topology::geolocation::Geolocator, store::Store};

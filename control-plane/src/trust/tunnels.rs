@@ -1,12 +1,10 @@
 //! The tunnels in the trust list. Their secrets are encrypted with the cluster secret.
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::tunnels::TUNNELS_MAX,
-    wire::{Trust, Tunnel},
-};
+use crypto::secret::ClusterSecret;
+use membership::tunnels::TUNNELS_MAX;
 use tokio::time::sleep;
 use tracing::{info, warn};
+use wire::{Trust, Tunnel};
 
 use super::{RETRY_DELAY, TrustStore};
 use crate::{journal::Entry, store::StoreError};

@@ -19,12 +19,12 @@ use std::{
     sync::Arc,
 };
 
-use cluster::wire::Traffic;
 use runtime::process::{
     directory::{if_exists, remove_unfinished},
     replace::{Readers, UNFINISHED, replace},
 };
 use tracing::warn;
+use wire::Traffic;
 
 use super::{
     calendar::{DAY, HOUR, Month, date, parse_date},

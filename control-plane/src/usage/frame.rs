@@ -11,14 +11,12 @@
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{LatencyHistogram, Share, Traffic},
-};
+use membership::node::NodeId;
 use serde::{Deserialize, Serialize};
+use wire::{LatencyHistogram, Share, Traffic};
 
 const HEADER_BYTES: usize = 13;
-/// Maximum frame size. The largest frame holds totals for [`cluster::site::SITES_MAX`] sites on a few hundred edges.
+/// Maximum frame size. The largest frame holds totals for [`site::SITES_MAX`] sites on a few hundred edges.
 const FRAME_BYTES_MAX: u32 = 256 << 20;
 
 /// The type of a frame.

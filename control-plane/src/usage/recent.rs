@@ -6,10 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{Machine, SUMMARY_INTERVAL, Summary, Traffic},
-};
+use membership::node::NodeId;
+use wire::{Machine, SUMMARY_INTERVAL, Summary, Traffic};
 
 use super::calendar::{DAY, HOUR, minute_of, ms_of};
 
@@ -235,7 +233,7 @@ fn is_in_window(bucket: &Bucket, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::SiteSummary;
+    use wire::SiteSummary;
 
     use super::*;
 

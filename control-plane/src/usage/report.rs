@@ -2,11 +2,9 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{Figures, MissingEdge, NamedFigures, Part, Period, TopResponse, Traffic, UsageResponse},
-};
+use membership::node::NodeId;
 use runtime::{sync::locked, task::spawn_blocking};
+use wire::{Figures, MissingEdge, NamedFigures, Part, Period, TopResponse, Traffic, UsageResponse};
 
 use super::{
     Pulse, State, Usage,

@@ -2,9 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cluster::wire::{Share, SiteSummary, UsageResponse};
 use tempfile::TempDir;
 use tokio::time::advance;
+use wire::{Share, SiteSummary, UsageResponse};
 
 use super::{calendar::date, *};
 

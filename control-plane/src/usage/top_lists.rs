@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::wire::{SHARES_MAX, SiteSummary, top_k::TopNames};
+use wire::{SHARES_MAX, SiteSummary, top_k::TopNames};
 
 use super::{
     calendar::HOUR,
@@ -144,7 +144,7 @@ impl RecentTopLists {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::Share;
+    use wire::Share;
 
     use super::*;
 

@@ -5,11 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{WARM_BATCH_MAX, WarmFailure, WarmNode, WarmResult, WarmSource, WarmTally},
-};
+use membership::node::NodeId;
 use serde::{Deserialize, Serialize};
+use wire::{WARM_BATCH_MAX, WarmFailure, WarmNode, WarmResult, WarmSource, WarmTally};
 
 /// Maximum number of failed URLs listed per node. Further failures are only counted.
 pub(crate) const FAILURES_LISTED_MAX: usize = 100;

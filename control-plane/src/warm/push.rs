@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use cluster::{
-    membership::node::NodeId,
-    wire::{WARM, WARM_IDLE_TIMEOUT_S, WarmBatch, WarmStep},
-};
 use http_body_util::BodyExt as _;
+use membership::node::NodeId;
 use runtime::timer::TimeLimit;
 use tokio::time::timeout;
+use wire::{WARM, WARM_IDLE_TIMEOUT_S, WarmBatch, WarmStep};
 
 use crate::{nodes::edge_client::EdgeClient, store::json};
 

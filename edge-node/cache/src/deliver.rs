@@ -8,9 +8,9 @@ pub mod range;
 
 use std::{future::ready, ops::Range};
 
-use cluster::object::integrity::{CONTENT_DIGEST, REPR_DIGEST};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use object::integrity::{CONTENT_DIGEST, REPR_DIGEST};
 
 use self::{conditional::Preconditions, multipart::Multipart, range::Ranges};
 use crate::{

@@ -13,8 +13,8 @@ use std::{
     thread,
 };
 
-use cluster::object::key::Key;
 use futures_util::future::join_all;
+use object::key::Key;
 use runtime::task::spawn_blocking;
 use tracing::error;
 

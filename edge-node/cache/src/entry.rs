@@ -20,20 +20,16 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
-use cluster::{
-    link::auth::TIME_WINDOW,
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{
-            Manifest, PieceHash, author::Author, content_hash, content_hash_of, piece_hashes,
-        },
-    },
-    purge::Position,
-    site::compression::Coding,
-};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use link::auth::TIME_WINDOW;
+use membership::node::NodeId;
+use object::{
+    key::Key,
+    manifest::{Manifest, PieceHash, author::Author, content_hash, content_hash_of, piece_hashes},
+};
+use purge::Position;
 use runtime::request_error::Kind;
+use site::compression::Coding;
 
 use self::{disk_backed::DiskBackedBody, growing::GrowingBody, packed::PackedHeaders};
 use super::policy::{

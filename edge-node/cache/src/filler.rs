@@ -11,7 +11,7 @@ mod whole;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::object::key::Key;
+use object::key::Key;
 use runtime::request_error::ServeError;
 
 use super::{

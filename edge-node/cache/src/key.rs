@@ -8,15 +8,12 @@ pub mod spelling;
 
 use std::borrow::Cow;
 
-use cluster::{
-    object::{key::Key, manifest::PieceHash},
-    purge::CanonicalTarget,
-    site::{Site, compression::Coding, harmless::Harmless, rules::QueryRule, when::When},
-};
 use http::{HeaderMap, HeaderName, Method};
-use runtime::forwarded::HeaderSource;
-use runtime::forwarded::Scheme;
+use object::{key::Key, manifest::PieceHash};
+use purge::CanonicalTarget;
+use runtime::forwarded::{HeaderSource, Scheme};
 use settings::path::octet;
+use site::{Site, compression::Coding, harmless::Harmless, rules::QueryRule, when::When};
 
 use self::percent::{decoded, is_unreserved, is_well_encoded};
 use crate::headers::{

@@ -47,8 +47,7 @@ pub use self::usage::{Source, TierUsage};
 
 use std::sync::Arc;
 
-use cluster::object::key::{Key, KeyMap};
-
+use object::key::{Key, KeyMap};
 use runtime::sync::locked;
 use tokio::time::Instant;
 

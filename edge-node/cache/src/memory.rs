@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{key::Key, manifest::PIECE_BYTES};
+use object::{key::Key, manifest::PIECE_BYTES};
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync};
 
 use self::budget::Budget;

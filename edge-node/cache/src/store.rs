@@ -56,7 +56,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::key::Key;
+use object::key::Key;
 use runtime::{process::directory::LockedDir, timer::TimeLimit};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},

@@ -10,9 +10,9 @@ mod variants;
 use std::{path::Path, sync::Mutex, time::Duration};
 
 use bytes::Bytes;
-use cluster::object::{digest::Holdings, manifest::PIECE_BYTES};
 use futures_util::StreamExt;
 use http::{HeaderMap, Method, StatusCode};
+use object::{digest::Holdings, manifest::PIECE_BYTES};
 use runtime::forwarded::Scheme;
 
 use super::{
@@ -122,7 +122,7 @@ pub(crate) fn head(headers: HeaderMap, request: &HeaderMap) -> Head {
         part: None,
         fetched_by: "edge-1".parse().unwrap(),
         fetched_at: NOW,
-        as_of: cluster::purge::Position::default(),
+        as_of: purge::Position::default(),
         author: None,
     }
 }

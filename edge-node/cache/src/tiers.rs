@@ -32,7 +32,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{
+use object::{
     digest::Holdings,
     key::{Key, KeyMap},
     manifest::{PieceHash, author::Author},

@@ -13,23 +13,20 @@ mod probe;
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        audit::{AuditVerdict, OriginResponse, compare, judge},
-        manifest::Manifest,
-    },
-    wire::{AuditResponse, AuditTarget, MisbehaviourReport},
-};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use state::Services;
+use membership::node::NodeId;
+use object::{
+    audit::{AuditVerdict, OriginResponse, compare, judge},
+    manifest::Manifest,
+};
 use tokio::time::sleep;
 use tracing::{info, warn};
 use upstream::{
     control_plane::{ControlPlanes, retry_after},
     shield::protocol,
 };
+use wire::{AuditResponse, AuditTarget, MisbehaviourReport};
 
 pub use self::forgeries::Forgeries;
 use self::{
@@ -44,6 +41,7 @@ use super::{
         audit_item::{AuditItem, SignedManifest},
     },
 };
+use crate::services::Services;
 
 /// Maximum number of concurrent audits.
 const CONCURRENT_AUDITS_MAX: usize = 2;
@@ -448,7 +446,8 @@ fn variant_headers(selected_by: &[(String, Option<Vec<u8>>)]) -> Option<HeaderMa
 
 #[cfg(test)]
 mod tests {
-    use cluster::{object::manifest::PIECE_BYTES, purge::Position};
+    use object::manifest::PIECE_BYTES;
+    use purge::Position;
 
     use super::*;
 

@@ -15,18 +15,16 @@ mod verification;
 
 use std::sync::Arc;
 
-use settings::quantity::Share;
-use sites::rules::access::AccessVerdict;
-use state::Services;
-use upstream::origin::queue::OriginSlot;
-
 use cache::{
     entry::Entry,
     memory::transfers::{Transfer, TransferMemory},
     policy::refusals::Refusals,
 };
+use rule_engine::rules::access::AccessVerdict;
 use runtime::{log_limit::LogLimit, request_error::ServeError};
+use settings::quantity::Share;
 use tokio::sync::Semaphore;
+use upstream::origin::queue::OriginSlot;
 
 use self::{
     admission::{Admission, ClientCheck, FillSlot, WhenFull},
@@ -41,6 +39,7 @@ use super::{
     media::{reader::PlaylistReader, viewers::Viewers},
     request::{SiteRequest, takedown::TakedownCheck},
 };
+use crate::services::Services;
 
 /// The state that all lookups and fills of a node share.
 pub struct Fetcher {

@@ -39,9 +39,9 @@ use cache::{
     entry::{Entry, Provenance},
     policy,
 };
-use cluster::site::rules::Shield;
 use http::{HeaderMap, Method};
 use runtime::request_error::{Kind, ServeError};
+use site::rules::Shield;
 use tokio::time::Instant;
 use tracing::debug;
 use upstream::{

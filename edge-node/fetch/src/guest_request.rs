@@ -24,13 +24,13 @@ use cache::{
     sharing,
     vary::{self, Vary},
 };
-use cluster::site::access::Action;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, BodyStream};
+use rule_engine::rules::access::{AccessVerdict, Checks};
 use runtime::sync::locked;
-use sites::rules::access::{AccessVerdict, Checks};
+use site::access::Action;
 use tracing::debug;
 use upstream::{http_client, origin::OriginBody};
 

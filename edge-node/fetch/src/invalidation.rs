@@ -8,8 +8,9 @@ mod withdrawn;
 
 use std::sync::Arc;
 
-use state::Services;
 use tokio::sync::Semaphore;
+
+use crate::services::Services;
 
 /// Maximum number of concurrent invalidation broadcasts. Further changes are not broadcast, so other nodes keep their
 /// copies until they expire.

@@ -16,7 +16,7 @@
 //! 5. [`fill`]: fetches the object.
 //! 6. [`fetcher`]: [`Fetcher`] has the state that all fills share, and sends requests to the origin.
 //! 7. [`media`]: reads playlists; [`invalidation`]: removes changed objects, here and on other nodes.
-//! 8. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
+//! 8. [`request`]: a request that has been matched to a site; [`services`]: the other parts of the node.
 //!
 //! **Invariant:** all modules are private. Nothing here builds a visitor's response or enforces an access rule that
 //! needs state, such as a rate limit.
@@ -38,7 +38,7 @@ mod prefetch;
 mod ranges;
 mod request;
 mod search;
-mod server_timing;
+mod services;
 
 pub use self::{
     audit::{Auditor, Forgeries},
@@ -66,9 +66,10 @@ pub use self::{
     request::{
         Caller, Credentials, Navigation, PreviousHop, RequestHead, SiteRequest,
         miss::Miss,
+        server_timing::add_server_timing,
         slice::{SliceInputs, wanted_slices},
         validity::{SiteUrl, ValidityCheck},
     },
     search::{MissRules, VisitorSearch},
-    server_timing::add_server_timing,
+    services::{Moment, Services},
 };

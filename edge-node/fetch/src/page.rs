@@ -13,8 +13,9 @@ use std::{
 };
 
 use cache::{FillRole, Filler, deliver::cache_status::Fwd, policy::media::MediaFile};
-use cluster::{purge::Position, site::rules::Shield};
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header};
+use purge::Position;
+use site::rules::Shield;
 use tokio::{
     task::{JoinHandle, JoinSet},
     time::{Instant, timeout_at},

@@ -11,8 +11,8 @@ use cache::{
     policy::{self, UnstorableReason, refusals::CacheRefusal},
 };
 use http::{HeaderMap, Method, Response, StatusCode, header};
+use rule_engine::{forward, rules::selection::Selection};
 use runtime::request_error::ServeError;
-use sites::{forward, rules::selection::Selection};
 use upstream::{
     http_client,
     origin::{OriginBody, OriginError, queue::OriginSlot},

@@ -9,9 +9,9 @@ use cache::{
     entry::Entry,
     policy::{media::MediaFile, part::Part},
 };
-use cluster::object::key::Key;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use http::{HeaderMap, Method, StatusCode};
+use object::key::Key;
 use tokio::task::JoinHandle;
 use upstream::shield::page_files::{FILES_MAX, FileKind, Needs, PageFile, path_fingerprint};
 

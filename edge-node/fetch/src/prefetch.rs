@@ -16,12 +16,12 @@ use cache::{
     entry::{Body, Entry, Provenance},
     policy::media::MediaFile,
 };
-use cluster::{object::key::Key, wire::WarmSource};
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use object::key::Key;
+use rule_engine::{public_endpoints::SchemeDecision, rules::access::AccessVerdict};
 use runtime::request_error::{ServeError, Side};
 use serve::visitor::{Scheme, Visitor, is_host};
-use sites::{public_endpoints::SchemeDecision, rules::access::AccessVerdict};
-use state::Services;
+use wire::WarmSource;
 
 use super::{
     fetcher::Fetcher,
@@ -29,6 +29,7 @@ use super::{
     lookup::{Found, ROUNDS_MAX, Search},
     request::{Caller, PreviousHop, RequestHead, SiteRequest},
 };
+use crate::services::Services;
 
 /// Common `Accept-Encoding` values, apart from none: current Chromium and Firefox; Safari and older browsers; and most
 /// other programs. The order of the codings within a value does not matter.

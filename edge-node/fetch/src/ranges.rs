@@ -32,9 +32,9 @@ use cache::{
     policy::{part::Part, validator},
     tiers::body_reader::{BodyReader, BodyStream},
 };
-use cluster::object::{key::Key, manifest::PIECE_BYTES};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderName, StatusCode, header};
+use object::{key::Key, manifest::PIECE_BYTES};
 use runtime::request_error::{Kind, ServeError};
 use tokio::{
     task::JoinHandle,

@@ -10,6 +10,7 @@ pub(super) mod peer_file;
 pub(super) mod pieces;
 pub(super) mod player;
 mod rules;
+pub(super) mod server_timing;
 mod sharing;
 pub(super) mod slice;
 pub(super) mod takedown;
@@ -32,30 +33,31 @@ use cache::{
     policy::{CacheControl, RequestFacts, Rules, credentials},
     tiers::body_reader::BodyReader,
 };
-use cluster::{
-    membership::node::NodeId,
-    object::key::Key,
-    site::{Site, origin::Origin},
-};
 use http::{HeaderValue, Method, header};
-use serve::{
-    connection::interim_responses::InterimSender,
-    visitor::{Visitor, identity::Identity},
-};
-use sites::{
+use membership::node::NodeId;
+use metrics::SiteMetrics;
+use object::key::Key;
+use purge_state::Purges;
+use rule_engine::{
     forward,
     plan::{Action, RuleDecisions},
     public_endpoints::SchemeDecision,
     rules::{CompiledSite, access::AccessRule, by_path::PathSettings, own_names::VisitedUrl},
 };
-use state::{Services, metrics::SiteMetrics, purges::Purges};
+use serve::{
+    connection::interim_responses::InterimSender,
+    visitor::{Visitor, identity::Identity},
+};
+use site::{Site, origin::Origin};
 use upstream::{
     http_client::{OnInterim, login::Login},
     origin::{SiteOrigins, overload::standing::Claim},
     shield::{protocol::Slice, route::Level},
 };
 
-pub use sites::plan::request::{Credentials, PreviousHop, RequestHead};
+use crate::services::Services;
+
+pub use rule_engine::plan::request::{Credentials, PreviousHop, RequestHead};
 
 /// Maximum gap between the received bytes and the start of a requested range. A range further ahead is fetched
 /// separately, so that the client does not wait for bytes it does not want.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use cache::{FillRole, Filler, Lookup, deliver::cache_status::Fwd, entry::Entry, sharing::Permit};
 use http::{Method, header};
+use metrics::RequestOutcome;
 use runtime::request_error::{Kind, ServeError};
-use state::metrics::RequestOutcome;
 
 use crate::{
     fetcher::Fetcher,

@@ -2,7 +2,6 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use cluster::wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{
@@ -11,6 +10,7 @@ use settings::{
     quantity::{Bytes, Span},
     require, require_range,
 };
+use wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 /// Maximum of `limits.fills`: each fill needs a task and a table entry.
 pub const FILLS_MAX: usize = 1 << 20;

@@ -21,10 +21,11 @@ use std::{
 };
 
 use bytes::BytesMut;
-use cluster::{link::LinkPeer, tls::stream::SessionInfo};
 use http::{Request, Version};
+use link::LinkPeer;
 use runtime::{clients::ConnectionGuard, net::BoxStream};
 use serde::{Deserialize, Serialize};
+use tls::stream::SessionInfo;
 use tokio::sync::Notify;
 
 use self::{

@@ -2,11 +2,11 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use cluster::wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 use runtime::{
     clients::ConnectionGuard,
     receive_window::{WINDOW_MAX, WindowBudget},
 };
+use wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 use super::{handover::Handover, protection::FloodProtection, unserved::UnservedRecorder};
 use crate::{ConnectionObserver, config::LimitsSection, floods::Flood};

@@ -8,10 +8,8 @@ mod without_tls;
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{
-    link::{AcceptedConnection, Links},
-    tls::accept::Acceptor,
-};
+use ::tls::accept::Acceptor;
+use link::{AcceptedConnection, Links};
 use runtime::net::BoxStream;
 use settings::network::Network;
 use tracing::debug;
@@ -55,7 +53,7 @@ impl Preamble {
         }
     }
 
-    /// Creates a preamble for [links](cluster::link) and for connections from nodes without link support.
+    /// Creates a preamble for [links](link) and for connections from nodes without link support.
     pub fn for_links(links: Links) -> Self {
         Self {
             links: Some(links),

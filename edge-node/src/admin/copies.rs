@@ -1,9 +1,7 @@
 //! This node's copies of a control plane's store, from which a lost store is recovered.
 
-use cluster::{
-    crypto::sealed,
-    wire::{Copies, SealedCertificate, StoreId},
-};
+use crypto::sealed;
+use wire::{Copies, SealedCertificate, StoreId};
 
 use super::Admin;
 

@@ -2,7 +2,7 @@
 //!
 //! The explained request is a GET with the headers of the `/explain` request itself. `&method=`, `&client=ADDRESS` and
 //! any number of `&header=Name:value` modify it. The listener has no authentication, so the header values of a site's
-//! rules are [hidden](cluster::site::hidden).
+//! rules are [hidden](site::hidden).
 
 mod rules;
 
@@ -24,17 +24,12 @@ use cache::{
     key::{self, spelling::SpelledUrl},
     policy::{self, CacheControl, Rules, checked::Doubt, part::Part},
 };
-use cluster::{
-    membership::node::NodeId,
-    object::{key::Key, manifest::hash_in_hex},
-    purge::{Hit, Position, PurgeEffect},
-    site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
-    wire::Remedy,
-};
 use fetch::{SiteUrl, ValidityCheck, wanted_slices};
-use serde::Serialize;
-use serve::visitor::{Scheme, Visitor};
-use sites::{
+use membership::node::NodeId;
+use object::{key::Key, manifest::hash_in_hex};
+use purge::{Hit, Position, PurgeEffect};
+use purge_state::{PurgeSubject, Purges, tags::tag_names};
+use rule_engine::{
     forward,
     plan::{
         Arrival, Plan,
@@ -43,12 +38,15 @@ use sites::{
     public_endpoints::PublicEndpoints,
     rules::{CompiledSite, access},
 };
-use state::purges::{PurgeSubject, Purges, tags::tag_names};
+use serde::Serialize;
+use serve::visitor::{Scheme, Visitor};
+use site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown};
 use upstream::{
     origin::selection::OriginReport,
     peers::{AvoidedPeer, order::Comparison},
     shield::report::ShieldsReport,
 };
+use wire::Remedy;
 
 use super::{
     Admin, error_response,

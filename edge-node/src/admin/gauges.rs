@@ -3,8 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use cache::TierUsage;
-use cluster::{membership::node::Phase, wire::Outage};
+use membership::node::Phase;
 use runtime::process::metrics::{as_i64, raise, raise_all};
+use wire::Outage;
 
 use super::Admin;
 

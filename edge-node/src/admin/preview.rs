@@ -18,15 +18,12 @@ mod undecided;
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{
-    site::{BadSite, Site, origin::Origin},
-    timeouts,
-    wire::{EdgePreview, SiteDraft},
-};
 use fetch::Fetcher;
+use rule_engine::Sites;
 use runtime::task::spawn_blocking;
-use sites::Sites;
+use site::{BadSite, Site, origin::Origin};
 use tokio::{sync::Semaphore, time::Instant};
+use wire::{EdgePreview, SiteDraft, timeouts};
 
 use self::{change::Versions, comparison::Comparison};
 use super::Admin;

@@ -8,12 +8,12 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::{IntoResponse, Response},
 };
-use cluster::{
-    purge_dialects::{resolve, site_of},
-    site::SiteMap,
-    wire::PurgeRequest,
-};
 use serve::ConnectionInfo;
+use site::SiteMap;
+use wire::{
+    PurgeRequest,
+    purge_dialects::{resolve, site_of},
+};
 
 use super::{Admin, error_response};
 

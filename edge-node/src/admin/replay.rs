@@ -7,10 +7,8 @@ use cache::{
     policy::{CacheControl, Freshness, RequestFacts, UnstorableReason, credentials},
     sharing::{self, Admitted},
 };
-use cluster::site::access::Action;
 use http::{HeaderMap, Method, StatusCode, header};
-use serve::visitor::Visitor;
-use sites::{
+use rule_engine::{
     ResolvedSite, Sites, forward,
     plan::{
         self, Arrival, Plan, RuleInput,
@@ -24,6 +22,8 @@ use sites::{
         origin_plan::OriginPlan,
     },
 };
+use serve::visitor::Visitor;
+use site::access::Action;
 use upstream::origin::wants_event_stream;
 
 use crate::telemetry::records::recent::Sample;

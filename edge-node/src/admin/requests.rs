@@ -6,17 +6,15 @@ use cache::{
     headers::cookie::cookies,
     policy::{UnstorableReason, refusals::CacheRefusal},
 };
-use cluster::{
-    site::access::UNKNOWN_COUNTRY,
-    wire::{
-        CacheFilter, CredentialName, EdgeRequests, Grouping, REQUEST_ROWS_MAX, RecentRequest,
-        RequestFilter, RequestRow, RuleCount, SampleQuery,
-    },
-};
 use http::header;
+use metrics::RequestOutcome;
+use rule_engine::Sites;
 use settings::network::Network;
-use sites::Sites;
-use state::metrics::RequestOutcome;
+use site::access::UNKNOWN_COUNTRY;
+use wire::{
+    CacheFilter, CredentialName, EdgeRequests, Grouping, REQUEST_ROWS_MAX, RecentRequest,
+    RequestFilter, RequestRow, RuleCount, SampleQuery,
+};
 
 use super::{
     Admin,

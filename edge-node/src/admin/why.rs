@@ -14,9 +14,9 @@ use cache::{
     },
     sharing::{self, Decision, Occasion, PassReason, Recipient, ServeReason},
 };
-use cluster::site::access::Access;
 use http::{HeaderMap, Method, header};
-use sites::rules::{Bypass, CompiledSite, access::AccessVerdict};
+use rule_engine::rules::{Bypass, CompiledSite, access::AccessVerdict};
+use site::access::Access;
 use upstream::peers::order::{Comparison, Order};
 
 const UNCONFIRMED: &str =
@@ -404,13 +404,13 @@ mod tests {
     use std::sync::Arc;
 
     use cache::policy::{Freshness, checked};
-    use cluster::site::Site;
     use http::StatusCode;
-    use serve::visitor::{Scheme, Visitor};
-    use sites::{
+    use rule_engine::{
         plan::{Arrival, RuleInput},
         public_endpoints::SchemeDecision,
     };
+    use serve::visitor::{Scheme, Visitor};
+    use site::Site;
 
     use super::*;
 
@@ -468,7 +468,7 @@ mod tests {
                 length: None,
                 fetched_by: "edge-1".parse().unwrap(),
                 fetched_at: STORED_MS,
-                as_of: cluster::purge::Position::default(),
+                as_of: purge::Position::default(),
                 author: None,
             }
         });
@@ -494,7 +494,7 @@ mod tests {
             has_requested_bytes: true,
             slices: None,
             refusal,
-            order: &Comparison::new(cluster::site::rules::Shield::Auto, None, None),
+            order: &Comparison::new(site::rules::Shield::Auto, None, None),
             is_just_purged: false,
             holder: None,
             shield: None,

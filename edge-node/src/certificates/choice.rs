@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 
-use cluster::{certificate::Certificate, site::Site, tls::ClientSchemes};
+use certificate::Certificate;
+use site::Site;
+use tls::ClientSchemes;
 
 /// The source of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,7 +136,7 @@ impl CertificateTable {
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
-    use cluster::certificate::authority::Authority;
+    use certificate::authority::Authority;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
 
-use cluster::certificate::{Certificate, PEM_BYTES_MAX};
+use certificate::{Certificate, PEM_BYTES_MAX};
 use settings::text;
 use tracing::{info, warn};
 
@@ -125,7 +125,7 @@ fn read(section: &CertificateSection) -> Result<Certificate, String> {
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
-    use cluster::certificate::authority::Authority;
+    use certificate::authority::Authority;
 
     use super::*;
 

@@ -1,10 +1,8 @@
 //! Certificate lookup during a TLS handshake, and the handling of missing certificates.
 
 use async_trait::async_trait;
-use cluster::{
-    certificate::names::{AUTO, INTERNAL},
-    tls::{ClientSchemes, Identities, Identity},
-};
+use certificate::names::{AUTO, INTERNAL};
+use tls::{ClientSchemes, Identities, Identity};
 use tracing::warn;
 
 use super::{

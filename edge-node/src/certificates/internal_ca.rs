@@ -2,11 +2,9 @@
 
 use std::{io, sync::Arc};
 
-use cluster::{
-    certificate::{Certificate, authority::Authority},
-    tls::Identity,
-};
+use certificate::{Certificate, authority::Authority};
 use runtime::{clock::Clock, task::spawn_blocking};
+use tls::Identity;
 use tokio::task::JoinError;
 
 use super::{AUTHORITY_FILE, DIR, Shared, disk};

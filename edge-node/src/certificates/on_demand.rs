@@ -1,7 +1,7 @@
 //! Limits on on-demand certificate orders, for names not listed in the configuration. Anyone can point such a name at
 //! this node and request it. No I/O.
 
-use cluster::certificate::names::is_public;
+use certificate::names::is_public;
 
 /// Maximum number of on-demand orders per hour. Let's Encrypt allows 100 per hour and account.
 const ORDERS_PER_HOUR_MAX: u32 = 30;

@@ -3,16 +3,14 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use async_trait::async_trait;
-use cluster::{
-    certificate::{
-        acme::{AccountKey, AcmeChallenges, ChallengeKind, Client, self_check},
-        names::{AUTO, orderable},
-        orders::{Orders, Record, Storage},
-    },
-    site::Site,
-    tls::Identity,
+use certificate::{
+    acme::{AccountKey, AcmeChallenges, ChallengeKind, Client, self_check},
+    names::{AUTO, orderable},
+    orders::{Orders, Record, Storage},
 };
 use runtime::task::spawn_blocking;
+use site::Site;
+use tls::Identity;
 use tracing::warn;
 
 use super::{ACCOUNT_FILE, AbortOnDrop, Shared, Sources, disk, orders_in};

@@ -2,11 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use cluster::{
-    certificate::names::{AUTO, INTERNAL, orderable},
-    site::Site,
-};
+use certificate::names::{AUTO, INTERNAL, orderable};
 use runtime::process::owner::as_owner;
+use site::Site;
 
 use super::{files::PemFile, on_demand::DOMAIN_NAMES_PER_WEEK_MAX};
 use crate::config::Config;

@@ -1,11 +1,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cluster::{
-    certificate::acme::{AcmeSection, DirectorySection},
-    site::{SiteMap, SiteSet},
-    tls::Identities as _,
-};
+use certificate::acme::{AcmeSection, DirectorySection};
 use runtime::net::SystemNet;
+use site::{SiteMap, SiteSet};
+use tls::Identities as _;
 
 use super::*;
 

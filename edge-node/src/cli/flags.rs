@@ -2,17 +2,14 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
-use cluster::{
-    certificate::{
-        acme::{AcmeSection, DirectorySection, LETS_ENCRYPT},
-        names::{AUTO, INTERNAL},
-    },
-    site::Site,
+use certificate::{
+    acme::{AcmeSection, DirectorySection, LETS_ENCRYPT},
+    names::{AUTO, INTERNAL},
 };
-use settings::quantity::Span;
-
+use clap::Args;
 use edge_node::config::ConfigFile;
+use settings::quantity::Span;
+use site::Site;
 
 /// Timeouts of the origin.
 #[derive(Args, Clone)]

@@ -6,8 +6,8 @@ use std::{
 };
 
 use anyhow::anyhow;
-use cluster::site::{Site, origin::Origin};
 use edge_node::config::ConfigFile;
+use site::{Site, origin::Origin};
 
 use crate::print_notice;
 

@@ -22,11 +22,8 @@ use std::{
 
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, Parser as _};
-use cluster::{
-    crypto::{identity::NodeKey, invitation::Token, secret::local::SECRET_FILE},
-    membership::node::{NodeId, node_id},
-    wire::JoinSettings,
-};
+use crypto::{identity::NodeKey, invitation::Token, secret::local::SECRET_FILE};
+use membership::node::{NodeId, node_id};
 use runtime::{
     clock::Clock,
     net::SystemNet,
@@ -38,6 +35,7 @@ use runtime::{
 };
 use settings::listen::parse_listen_address;
 use upstream::control_plane::admission::{AdmissionError, request_admission};
+use wire::JoinSettings;
 
 use self::{existing::ExistingConfig, machine::Defaults, template::ConfigTemplate};
 use crate::{Cli, load, print_notice, variables};

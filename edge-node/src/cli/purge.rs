@@ -8,16 +8,14 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use api_client::{Client, ClientLimits, read_body};
 use clap::{ArgGroup, Args};
-use cluster::{
-    http_client::{Client, ClientLimits, read_body},
-    wire::{ErrorResponse, PURGES, PurgeRequest, PurgeStatus},
-};
 use edge_node::config::ConfigFile;
 use http::{Request, header::CONTENT_TYPE};
 use runtime::net::SystemNet;
 use settings::{ConfigSource, listen::parse_listen_address};
 use tokio::time::timeout;
+use wire::{ErrorResponse, PURGES, PurgeRequest, PurgeStatus};
 
 use crate::{ENV_PREFIX, INSTALLED_CONFIG, print, variables};
 

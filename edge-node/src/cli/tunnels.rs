@@ -12,12 +12,9 @@ use std::{
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use cluster::{
-    crypto::{
-        identity::NodeKey,
-        tunnel::{TunnelSecret, TunnelToken},
-    },
-    site::Site,
+use crypto::{
+    identity::NodeKey,
+    tunnel::{TunnelSecret, TunnelToken},
 };
 use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
@@ -25,6 +22,7 @@ use runtime::{
     process::{self, json_file, notify},
 };
 use settings::host::{authority, without_port};
+use site::Site;
 use tokio::sync::watch;
 use tracing::{info, warn};
 use tunnel::connector::Connector;

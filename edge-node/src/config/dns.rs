@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use cluster::{membership::steering::ADDRESSES_MAX, wire::Zone};
+use membership::steering::ADDRESSES_MAX;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, check_size_unit, quantity::Bytes, require, require_range};
 use steering::{dns::zone_file, load::allowance::Allowance};
+use wire::Zone;
 
 use super::ConfigFile;
 

@@ -3,16 +3,14 @@
 use std::{io, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
-use cluster::{
-    geo::{GeoDb, GeoError},
-    membership::Membership,
-    site::{BadSite, Site, SiteMap, SiteSet},
-};
+use geo::{GeoDb, GeoError};
+use membership::Membership;
+use rule_engine::{Sites, public_endpoints::PublicEndpoints, rules::access::address_file::Ranges};
 use runtime::{
     process::{json_file, write_behind::WriteBehind},
     task::spawn_blocking,
 };
-use sites::{Sites, public_endpoints::PublicEndpoints, rules::access::address_file::Ranges};
+use site::{BadSite, Site, SiteMap, SiteSet};
 use tokio::task::JoinError;
 use tracing::warn;
 use upstream::origin::credentials;

@@ -7,13 +7,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::{Membership, node::NodeInfo, outward_address},
-    tls::Identities,
-};
+use membership::{Membership, node::NodeInfo, outward_address};
 use runtime::task::spawn_blocking;
 use settings::network::is_private;
 use steering::health::{address_in, first_address};
+use tls::Identities;
 use tokio::time::sleep;
 
 use super::Dns;
@@ -95,7 +93,7 @@ pub(crate) fn public_addresses(
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::Role;
+    use membership::node::Role;
 
     use super::*;
 

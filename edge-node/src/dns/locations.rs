@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use cluster::geo::{Database, GeoDb, GeoError, GeoFile, GeoPoint};
+use geo::{Database, GeoDb, GeoError, GeoFile, GeoPoint};
 use steering::table::atlas::Atlas;
 
 /// The locations of addresses.

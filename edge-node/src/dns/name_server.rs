@@ -2,17 +2,14 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    geo::{Database, GeoError},
-    membership::{
-        Membership,
-        node::{NodeId, NodeInfo},
-    },
-    wire::{self, LocatedNetwork, Zone},
-};
 use futures_util::{StreamExt, stream};
+use geo::{Database, GeoError};
+use membership::{
+    Membership,
+    node::{NodeId, NodeInfo},
+};
+use rule_engine::Sites;
 use runtime::task::spawn_blocking;
-use sites::Sites;
 use steering::{
     dns::{records::Records, response::Authority},
     health::monitor::{Monitor, UPDATE_INTERVAL},
@@ -21,6 +18,7 @@ use steering::{
 };
 use tokio::{sync::watch, time::sleep};
 use tracing::debug;
+use wire::{LocatedNetwork, Zone};
 
 use super::{Dns, NameServerSockets, locations::Locations};
 

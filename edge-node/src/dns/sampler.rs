@@ -2,9 +2,10 @@
 
 use std::{net::SocketAddr, sync::OnceLock, time::Duration};
 
-use cluster::{membership::Membership, site::privacy::ClientAddress};
+use membership::Membership;
 use runtime::{net::RoundTrips, sync::locked};
 use serve::{ConnectionInfo, ConnectionObserver};
+use site::privacy::ClientAddress;
 use tokio::{sync::mpsc, time::interval};
 use tracing::warn;
 

@@ -2,7 +2,7 @@
 
 use std::{fs, sync::Arc, thread::available_parallelism, time::Duration};
 
-use cluster::membership::Membership;
+use membership::Membership;
 use runtime::{sync::locked, task::spawn_blocking};
 use serde::{Deserialize, Serialize};
 use steering::load::{STEP_INTERVAL, Shedder};

@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use cluster::membership::{Membership, outward_address, steering::ADDRESSES_MAX};
+use membership::{Membership, outward_address, steering::ADDRESSES_MAX};
 use runtime::{conditions::Condition, net::Net};
 use steering::{dns::server::DnsSockets, health::address_in};
 use tokio::{task::JoinSet, time::sleep};

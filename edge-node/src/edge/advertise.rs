@@ -6,13 +6,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use cluster::membership::{
+use membership::{
     node::{NodeInfo, Role},
     outward_address,
 };
+use rule_engine::rules::own_names::with_port;
 use serve::visitor::Scheme;
 use settings::{host::authority, network::is_private};
-use sites::rules::own_names::with_port;
 
 use super::{Addresses, StartError};
 use crate::{

@@ -7,8 +7,8 @@ use std::{
 };
 
 use cache::{dirty_marker, store};
-use cluster::crypto::secret::local::{FORMER_KEYS_FILE, SECRET_FILE};
-use state::purges::{journal, last_contact, origin_declared};
+use crypto::secret::local::{FORMER_KEYS_FILE, SECRET_FILE};
+use purge_state::{journal, last_contact, origin_declared};
 use upstream::peers::ranking;
 
 use crate::{

@@ -1,7 +1,7 @@
 //! The state that a node passes to its successor process in an upgrade.
 
 use cache::Cache;
-use cluster::object::key::Key;
+use object::key::Key;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 

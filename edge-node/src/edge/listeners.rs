@@ -11,14 +11,11 @@ use std::{
 };
 
 use axum::Extension;
-use cluster::{
-    link::Links,
-    tls::{accept::Acceptor, quic::QuicTls, tickets::Tickets},
-};
 use futures_util::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::service::{Service, service_fn};
 use hyper_util::service::TowerToHyperService;
+use link::Links;
 use runtime::{
     clock::Clock,
     net::{Listener, Net},
@@ -29,6 +26,7 @@ use serve::{
     preamble::Preamble,
 };
 use settings::network::Network;
+use tls::{accept::Acceptor, quic::QuicTls, tickets::Tickets};
 use tokio::{
     sync::watch,
     task::{JoinError, JoinHandle, JoinSet, yield_now},

@@ -5,21 +5,16 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals};
-use cluster::{
-    link::{Links, auth::Verifier},
-    membership::Membership,
-};
-use fetch::{Fetcher, FetcherConfig, Forgeries};
+use fetch::{Fetcher, FetcherConfig, Forgeries, Services};
+use link::{Links, auth::Verifier};
+use membership::Membership;
+use metrics::Metrics;
+use pages::Pages;
+use popularity::announce::Announcer;
+use purge_state::{Checks, Purges};
+use rule_engine::{Sites, public_endpoints::PublicEndpoints};
 use runtime::{clock::Clock, task::SpawnBoxed as _};
 use serve::{FloodProtection, floods::Floods};
-use sites::{Sites, public_endpoints::PublicEndpoints};
-use state::{
-    Services,
-    metrics::Metrics,
-    pages::Pages,
-    popularity::announce::Announcer,
-    purges::{Checks, Purges},
-};
 use tokio::{sync::watch, task::JoinSet};
 use upstream::Upstream;
 

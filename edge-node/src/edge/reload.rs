@@ -7,14 +7,12 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::Membership,
-    site::{SiteSet, access::lifted_protections},
-};
+use crypto::secret::ClusterSecret;
+use membership::Membership;
+use rule_engine::{Sites, public_endpoints::PublicEndpoints};
 use runtime::{conditions::Condition, process::reload::Changes, task::spawn_blocking};
 use serve::{FloodProtection, visitor::TrustedProxies};
-use sites::{Sites, public_endpoints::PublicEndpoints};
+use site::{SiteSet, access::lifted_protections};
 use tracing::warn;
 
 use crate::{

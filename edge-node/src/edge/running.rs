@@ -2,7 +2,7 @@
 
 use std::{future::Future, sync::Arc};
 
-use cluster::membership::node::NodeInfo;
+use membership::node::NodeInfo;
 use runtime::process::handover::Step;
 use serve::handover::Handover;
 use tokio::{

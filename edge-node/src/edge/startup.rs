@@ -12,29 +12,25 @@ use cache::{
     memory::{Memory, budget::Budget},
     store::{OnEvicted, StoreConfig},
 };
-use cluster::{
-    crypto::identity::NodeKey,
-    link::{Links, LinksParts, PlainLinks},
-    membership::{
-        Membership, MembershipConfig,
-        node::{NodeInfo, Phase, Role},
-        view::ClusterView,
-    },
-    object::digest::Holdings,
-    timeouts,
+use crypto::identity::NodeKey;
+use link::{Links, LinksParts, PlainLinks};
+use membership::{
+    Membership, MembershipConfig,
+    node::{NodeInfo, Phase, Role},
+    view::ClusterView,
 };
-use runtime::{clock::Clock, process::directory::LockedDir, task::spawn_blocking};
-use settings::quantity::Bytes;
-use sites::{
+use metrics::Metrics;
+use object::digest::Holdings;
+use purge_state::{Checks, PurgeSource, Purges};
+use rule_engine::{
     Sites,
     public_endpoints::{PublicEndpoints, PublicEndpointsParts},
 };
-use state::{
-    metrics::Metrics,
-    purges::{Checks, PurgeSource, Purges},
-};
+use runtime::{clock::Clock, process::directory::LockedDir, task::spawn_blocking};
+use settings::quantity::Bytes;
 use tokio::sync::watch;
 use upstream::{Upstream, UpstreamConfig};
+use wire::timeouts;
 
 use super::{Addresses, Environment, StartError, advertise::advertise};
 use crate::{

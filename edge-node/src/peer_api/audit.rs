@@ -1,9 +1,9 @@
 //! Audits on behalf of a control plane. When a node is reported for serving wrong content, the control plane trusts no
 //! single edge and has this one check with the origin.
 
-use cluster::wire::{AUDIT_BYTES_MAX, AuditTarget};
 use http::{Request, Response, StatusCode};
 use serve::{Connection, body::RequestBody};
+use wire::{AUDIT_BYTES_MAX, AuditTarget};
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with, signed_body};
 

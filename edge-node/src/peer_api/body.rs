@@ -8,16 +8,16 @@ use std::{
 
 use bytes::Bytes;
 use cache::{entry::growing::BodyError, tiers::body_reader::BodyReader};
-use cluster::timeouts;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use http_body::{Body, Frame};
+use metrics::Metrics;
 use runtime::timer::Alarm;
-use state::metrics::Metrics;
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc::Receiver},
     time::Instant,
 };
 use upstream::shield::protocol;
+use wire::timeouts;
 
 use super::upload_limits::Upload;
 

@@ -2,10 +2,10 @@
 //! gets, but gossip announces it as draining, so that peers and steering avoid it, and `/readyz` fails, so that load
 //! balancers do too.
 
-use cluster::wire::Drain;
 use http::{Request, Response, StatusCode};
 use serve::{Connection, body::RequestBody};
 use tracing::info;
+use wire::Drain;
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with, signed_body};
 

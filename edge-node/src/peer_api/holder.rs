@@ -4,20 +4,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cache::{entry::Entry, tiers::body_reader::BodyReader};
-use cluster::{
-    object::{
-        key::Key,
-        manifest::{Manifest, PieceHash, author::Author, run_hash},
-    },
-    timeouts,
-};
 use fetch::SwarmBody;
 use http::{HeaderMap, Request, Response, StatusCode, header};
+use object::{
+    key::Key,
+    manifest::{Manifest, PieceHash, author::Author, run_hash},
+};
 use tokio::time::timeout;
 use upstream::{
     peers::{self, WantedPieces},
     shield::protocol,
 };
+use wire::timeouts;
 
 use super::{PeerApi, PeerBody, Transfer, pieces, response_with, upload_limits::Upload};
 

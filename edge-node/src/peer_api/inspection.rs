@@ -1,9 +1,9 @@
 //! Operator queries forwarded by control planes: this node's health and metrics, its copies of the store, and how it would
 //! handle a request.
 
-use cluster::wire::ALL_ORIGINS;
 use http::{Response, StatusCode, Uri};
 use runtime::task::spawn_blocking;
+use wire::ALL_ORIGINS;
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with};
 

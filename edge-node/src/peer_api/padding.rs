@@ -1,12 +1,12 @@
 //! Padding that keeps the congestion window of a link open.
 
 use bytes::Bytes;
-use cluster::wire::PADDING_BYTES_MAX;
 use http::{Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
 use serve::body::RequestBody;
 use tokio::time::timeout;
 use upstream::shield::protocol::PADDED_WAIT_FRAME;
+use wire::PADDING_BYTES_MAX;
 
 use super::{BATCH_TIMEOUT, PeerBody, response_with, upload_limits::Uploads};
 

@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use cache::entry::Entry;
-use cluster::object::manifest::{Manifest, PIECE_BYTES, author::Author, run_hash};
+use object::manifest::{Manifest, PIECE_BYTES, author::Author, run_hash};
 use upstream::peers;
 
 /// Returns the response's prefix and the body range that follows it, or a one-word reason for refusal. `sign` supplies
@@ -40,8 +40,8 @@ mod tests {
         entry::{Body, Head, Provenance},
         policy::{Freshness, Rules, part::Part},
     };
-    use cluster::purge::Position;
     use http::{HeaderMap, StatusCode};
+    use purge::Position;
 
     use super::*;
 
@@ -78,7 +78,7 @@ mod tests {
             let part = (range != (0..body.len() as u64)).then_some(range);
             let head = head(part, body.len() as u64);
             Entry::new(
-                cluster::object::key::Key(1),
+                object::key::Key(1),
                 1,
                 head,
                 Body::Whole(bytes),

@@ -7,21 +7,19 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use cluster::{
-    object::key::Key,
-    wire::{WARM_IDLE_TIMEOUT_S, WarmBatch, WarmResult, WarmSource, WarmStep},
-};
 use fetch::{PrefetchError, Prefetcher, RetryAdvice};
 use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
-use state::metrics::Metrics;
+use metrics::Metrics;
+use object::key::Key;
 use tokio::{
     sync::Semaphore,
     time::{sleep, timeout},
 };
 use tracing::debug;
+use wire::{WARM_IDLE_TIMEOUT_S, WarmBatch, WarmResult, WarmSource, WarmStep};
 
 /// Maximum number of concurrent prefetches: enough for small files from an origin 100 ms away, and few compared with
 /// the fills that clients may cause.

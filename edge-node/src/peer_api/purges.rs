@@ -7,18 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cache::entry::Entry;
-use cluster::{
-    membership::node::NodeId,
-    purge::{Record, SCOPES_MAX},
-    wire::{ErrorResponse, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgeApplied, PurgePush},
-};
 use http::{HeaderMap, Request, Response, StatusCode};
+use membership::node::NodeId;
+use purge::{Record, SCOPES_MAX};
 use runtime::timer::TimeLimit;
 use serde::Serialize;
 use serve::{Connection, body::RequestBody};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use upstream::shield::protocol;
+use wire::{ErrorResponse, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgeApplied, PurgePush};
 
 use super::{PeerApi, PeerBody, requested_url, response_with, signed_body};
 use crate::trust::PurgeHandling;

@@ -1,12 +1,12 @@
 //! Queries of this edge's recent requests, and previews of site changes. Only control planes may send them: the sample
 //! has visitors' addresses, and a preview sends requests to origins.
 
-use cluster::wire::{DRAFT_BYTES_MAX, SAMPLE_QUERY_BYTES_MAX};
 use http::{Request, Response, StatusCode};
 use runtime::task::spawn_blocking;
 use serde::de::DeserializeOwned;
 use serve::{Connection, body::RequestBody};
 use tokio::sync::OwnedSemaphorePermit;
+use wire::{DRAFT_BYTES_MAX, SAMPLE_QUERY_BYTES_MAX};
 
 use super::{
     PeerApi, PeerBody,

@@ -2,8 +2,10 @@
 //! announce their new address.
 
 use bytes::Bytes;
-use cluster::{crypto::secret::NewSecret, link::LinkPeer, membership::node::NodeId};
+use crypto::secret::NewSecret;
 use http::{Request, Response, StatusCode};
+use link::LinkPeer;
+use membership::node::NodeId;
 use serve::{Connection, body::RequestBody};
 use tracing::{info, warn};
 

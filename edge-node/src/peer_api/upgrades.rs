@@ -1,6 +1,5 @@
 //! Connections of other edges that change to another protocol: to this edge's connectors, or to its origin queues.
 
-use cluster::wire;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use runtime::net::BoxStream;
@@ -22,7 +21,7 @@ impl PeerApi {
         };
         let tunnels = self.tunnels.clone();
         let session = async move |stream| tunnels.lend(name, stream).await;
-        upgrade(request, connection, cluster::tls::tunnel::PROTOCOL, session)
+        upgrade(request, connection, tls::tunnel::PROTOCOL, session)
     }
 
     /// Upgrades the connection to a link to the queues that this edge owns.

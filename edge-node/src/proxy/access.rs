@@ -15,22 +15,20 @@ pub(super) mod visitors;
 
 use std::{net::IpAddr, time::Duration};
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    site::{
-        Site,
-        access::{Action, Count, DIFFICULTY_DEFAULT, Per, Rate},
-        path_pattern::PathPattern,
-        secret,
-        signed::{Bearer, LinkError},
-    },
-};
+use crypto::secret::ClusterSecret;
 use fetch::{Credentials, SiteRequest};
 use http::{HeaderMap, HeaderValue};
-use runtime::{clients::client, request_error::Kind};
-use sites::rules::{
+use rule_engine::rules::{
     access::{AccessRefusal, AccessRule},
     path::PathForms,
+};
+use runtime::{clients::client, request_error::Kind};
+use site::{
+    Site,
+    access::{Action, Count, DIFFICULTY_DEFAULT, Per, Rate},
+    path_pattern::PathPattern,
+    secret,
+    signed::{Bearer, LinkError},
 };
 
 use self::{

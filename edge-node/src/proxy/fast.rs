@@ -8,10 +8,10 @@ mod prepared;
 mod session;
 mod write;
 
+use fetch::Services;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::clock::Clock;
 use serve::fast_path::PlainRequest;
-use state::Services;
 use tokio::time::Instant;
 
 use super::Proxy;

@@ -17,6 +17,7 @@ mod visit;
 
 use fetch::{Caller, PreviousHop, RequestHead, SiteRequest};
 use http::{Method, Request, Version};
+use rule_engine::{Sites, forward};
 use runtime::request_error::{Kind, ServeError};
 use serve::{
     Connection,
@@ -25,7 +26,6 @@ use serve::{
     floods::Flood,
     visitor::{VisitorSource, identity::Identity},
 };
-use sites::{Sites, forward};
 use upstream::http_client::{CallClient, grpc};
 
 use super::{

@@ -19,12 +19,12 @@ use cache::{
     entry::{Body, Entry, Provenance},
     policy::{self, Freshness},
 };
-use cluster::site::signed::without_token;
 use fetch::{DeliveryInfo, Miss, RequestedObject, SiteRequest, UpstreamResponse};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use metrics::RequestOutcome;
+use rule_engine::forward;
 use runtime::request_error::{ERROR_TYPE, Kind, RETRY_AFTER, ServeError};
-use sites::forward;
-use state::metrics::RequestOutcome;
+use site::signed::without_token;
 use upstream::{http_client::grpc, shield::protocol::ConditionsSent};
 
 use self::{

@@ -23,11 +23,11 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use cache::Source;
-use cluster::membership::node::NodeId;
+use membership::node::NodeId;
+use metrics::{Metrics, RequestOutcome};
+use rule_engine::Sites;
 use runtime::{clock::Clock, forwarded::HeaderSource, task::spawn_blocking};
 use serve::{connection::protocol::Protocol, visitor::Scheme};
-use sites::Sites;
-use state::metrics::{Metrics, RequestOutcome};
 use tokio::time::timeout;
 
 pub(crate) use self::draft::{Draft, Head};

@@ -2,9 +2,10 @@
 //! operator changes that key.
 
 use anyhow::ensure;
-use cluster::{link::LinkPeer, wire::Adoption};
+use link::LinkPeer;
 use runtime::{process::json_file, task::spawn_blocking};
 use tracing::warn;
+use wire::Adoption;
 
 use super::TrustState;
 

@@ -1,10 +1,8 @@
 //! Which nodes are control planes, and how purges from a node are handled. No I/O.
 
-use cluster::{
-    crypto::identity::PublicKey,
-    membership::node::{NodeId, NodeInfo, Role},
-    wire::Trust,
-};
+use crypto::identity::PublicKey;
+use membership::node::{NodeId, NodeInfo, Role};
+use wire::Trust;
 
 /// The evidence that a node is a control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +75,8 @@ pub(super) fn purge_handling(
 
 #[cfg(test)]
 mod tests {
-    use cluster::{crypto::identity::NodeKey, wire::ControlPlane};
+    use crypto::identity::NodeKey;
+    use wire::ControlPlane;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use rule_engine::Sites;
 use runtime::task::spawn_blocking;
-use sites::Sites;
 use tokio::time::sleep;
 
 /// Time between two checks of the files.

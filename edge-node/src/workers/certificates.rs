@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cluster::membership::Membership;
+use membership::Membership;
 use runtime::{conditions::Condition, process::write_behind::WriteBehind};
 use tracing::{debug, info, warn};
 use upstream::Upstream;

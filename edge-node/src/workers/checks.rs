@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use sites::Sites;
+use rule_engine::Sites;
 use tokio::{task::JoinSet, time::sleep};
 use upstream::Upstream;
 

@@ -3,8 +3,8 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use sites::Sites;
-use state::metrics::Metrics;
+use metrics::Metrics;
+use rule_engine::Sites;
 use tokio::time::sleep;
 use upstream::Upstream;
 

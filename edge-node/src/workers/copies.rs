@@ -5,9 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
+use purge_state::Purges;
+use rule_engine::Sites;
 use runtime::{conditions::Condition, process::error_chain, task::spawn_blocking};
-use sites::Sites;
-use state::purges::Purges;
 use tokio::time::sleep;
 use tracing::warn;
 

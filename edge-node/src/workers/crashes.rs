@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::membership::Membership;
+use membership::Membership;
 use runtime::{
     clock::Clock, conditions::Condition, process::json_file, task::spawn_blocking, timer::TimeLimit,
 };

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::membership::{
+use membership::{
     node::{NodeInfo, Role},
     view::ClusterView,
 };

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cluster::geo;
-use sites::Sites;
+use rule_engine::Sites;
 
 /// Runs until the future is dropped.
 pub(crate) async fn follow(sites: Arc<ArcSwap<Sites>>) {

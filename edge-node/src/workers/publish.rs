@@ -8,12 +8,12 @@ use std::{
 };
 
 use cache::Cache;
-use cluster::membership::{
+use membership::{
     Membership,
     node::{Load, NodeId},
 };
+use metrics::Metrics;
 use runtime::clock::Clock;
-use state::metrics::Metrics;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use upstream::Upstream;
 

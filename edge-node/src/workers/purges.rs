@@ -5,7 +5,7 @@
 //! valid as of the time at which its store last responded.
 //!
 //! If no control plane responds, the peers that are furthest in the log are queried. Any of them may lie, so their
-//! purges take effect here but [prove nothing](state::purges::Purges::apply_unconfirmed): the same records are
+//! purges take effect here but [prove nothing](purge_state::Purges::apply_unconfirmed): the same records are
 //! requested from a control plane later.
 //!
 //! Before this node trusts its cache after a start, it *joins*: it registers with every reachable control plane, so
@@ -23,23 +23,19 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::{
-        GossipStats, Membership, NODES_MAX,
-        node::{NodeId, NodeInfo},
-        view::ClusterView,
-    },
-    purge::{Position, is_majority},
-    timeouts,
-    wire::{Join, Outage, PurgePage},
-};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use runtime::{sync::locked, timer::TimeLimit};
-use state::purges::{
+use membership::{
+    GossipStats, Membership, NODES_MAX,
+    node::{NodeId, NodeInfo},
+    view::ClusterView,
+};
+use purge::{Position, is_majority};
+use purge_state::{
     Checks, Purges,
     pull::{Batch, Pull},
     watch::{CHECK_INTERVAL, CUT_OFF},
 };
+use runtime::{sync::locked, timer::TimeLimit};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
@@ -47,6 +43,7 @@ use tokio::{
 };
 use tracing::{debug, info, warn};
 use upstream::{Upstream, control_plane::purge_log::PageTimeouts, http_client::Reuse};
+use wire::{Join, Outage, PurgePage, timeouts};
 
 use crate::trust::{TrustState, is_control_plane};
 
@@ -71,7 +68,7 @@ const JOIN_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Timeout for registering if no configured control plane responded to the preceding check for missed purges.
 const JOIN_SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum clock skew that is reported. Synchronised clocks differ by less, and [requests between
-/// nodes](cluster::link::auth::TIME_WINDOW) are refused only at much more.
+/// nodes](link::auth::TIME_WINDOW) are refused only at much more.
 const CLOCK_SKEW_MIN_MS: u64 = 5_000;
 /// Minimum change in clock skew that is reported again.
 const CLOCK_SKEW_CHANGE_S: u64 = 1;

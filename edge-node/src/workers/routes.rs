@@ -3,10 +3,12 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use cluster::{placement::origin_label, site::Site};
-use sites::Sites;
+use rule_engine::Sites;
+use site::Site;
 use tokio::time::sleep;
-use upstream::{Upstream, origin::SiteOrigins, peers::warm_links::WarmLinks};
+use upstream::{
+    Upstream, origin::SiteOrigins, peers::warm_links::WarmLinks, placement::origin_label,
+};
 
 /// Interval between checks for new sites and changed routes.
 const INTERVAL: Duration = Duration::from_secs(1);

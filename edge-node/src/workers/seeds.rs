@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::membership::{Membership, node::NodeId};
+use membership::{Membership, node::NodeId};
 use runtime::{conditions::Condition, process::json_file, task::spawn_blocking};
 use tokio::time::{Duration, sleep};
 use tracing::warn;

@@ -4,21 +4,19 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::{Membership, node::NodeInfo},
-    replica::Replica,
-    site::{Site, SiteMap, SiteSet},
-    wire::{StoreId, StoredSiteSet},
-};
+use crypto::secret::ClusterSecret;
+use membership::{Membership, node::NodeInfo};
+use replica::Replica;
+use rule_engine::{Sites, public_endpoints::PublicEndpoints};
 use runtime::{
     conditions::Condition, process::write_behind::WriteBehind, task::spawn_blocking,
     timer::TimeLimit,
 };
-use sites::{Sites, public_endpoints::PublicEndpoints};
+use site::{Site, SiteMap, SiteSet};
 use tokio::{sync::watch, time::timeout};
 use tracing::{info, warn};
 use upstream::Upstream;
+use wire::{StoreId, StoredSiteSet};
 
 use crate::{
     admin::Readiness,
@@ -217,7 +215,7 @@ mod tests {
 
     use super::*;
     use crate::config::ConfigFile;
-    use sites::public_endpoints::PublicEndpointsParts;
+    use rule_engine::public_endpoints::PublicEndpointsParts;
 
     /// Timeout for every wait in these tests.
     const WAIT_MAX: Duration = Duration::from_secs(30);

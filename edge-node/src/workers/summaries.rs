@@ -15,14 +15,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::{node::NodeId, view::ClusterView},
-    wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary},
-};
+use cache::Cache;
+use membership::{node::NodeId, view::ClusterView};
+use metrics::Metrics;
 use runtime::{
     clock::Clock, conditions::Condition, sync::locked, task::spawn_blocking, timer::TimeLimit,
 };
-use state::metrics::Metrics;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -33,10 +31,9 @@ use upstream::{
     Upstream,
     control_plane::{retry_after, summaries::SendSummariesError},
 };
+use wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary};
 
 pub(crate) use self::machine::scarce_memory;
-use cache::Cache;
-
 use self::{machine::CpuTimes, outbox::Outbox};
 use crate::{
     telemetry::records::summary::Samples,
@@ -443,7 +440,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::{NodeInfo, Role};
+    use membership::node::{NodeInfo, Role};
 
     use super::*;
 

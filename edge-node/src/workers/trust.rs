@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
-use cluster::{membership::Membership, wire::CopyVersion};
+use membership::Membership;
 use runtime::{conditions::Condition, process::write_behind::WriteBehind};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 use upstream::Upstream;
+use wire::CopyVersion;
 
 use super::follow::Follower;
 use crate::trust::TrustState;
@@ -73,7 +74,7 @@ async fn wait_for_announcement(
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::{
+    use membership::{
         node::{NodeInfo, Role},
         view::ClusterView,
     };

@@ -4,14 +4,12 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use cluster::{
-    crypto::{identity::NodeKey, tunnel::TunnelSecret},
-    membership::{Membership, node::NodeInfo, tunnels::ConnectedTunnels},
-    site::Site,
-};
+use crypto::{identity::NodeKey, tunnel::TunnelSecret};
 use futures_util::future::join_all;
+use membership::{Membership, node::NodeInfo, tunnels::ConnectedTunnels};
+use rule_engine::Sites;
 use runtime::{task::spawn_blocking, timer::TimeLimit};
-use sites::Sites;
+use site::Site;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 use tunnel::Edge;

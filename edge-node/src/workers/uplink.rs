@@ -8,8 +8,8 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use cluster::membership::{Membership, node::FAST_UPLINK};
-use state::metrics::Metrics;
+use membership::{Membership, node::FAST_UPLINK};
+use metrics::Metrics;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 use upstream::peers::Peers;

@@ -5,11 +5,7 @@ mod proxy;
 
 use std::{collections::BTreeMap, io, path::Path, pin::pin, sync::Arc, time::Duration};
 
-use cluster::{
-    crypto::tunnel::TunnelToken,
-    site::origin::{SOCKET_PREFIX, is_path},
-    tls,
-};
+use crypto::tunnel::TunnelToken;
 use futures_util::{FutureExt as _, future::select_ok};
 use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
@@ -19,6 +15,7 @@ use runtime::{
     timer::TimeLimit,
 };
 use settings::host::{strip_brackets, without_port};
+use site::origin::{SOCKET_PREFIX, is_path};
 use tokio::{
     net::UnixStream,
     sync::watch,

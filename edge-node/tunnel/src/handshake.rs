@@ -9,11 +9,9 @@
 use std::io;
 
 use blake3::Hash;
-use cluster::{
-    crypto::tunnel::{TunnelSecret, TunnelToken},
-    tls::tunnel::Binding,
-};
+use crypto::tunnel::{TunnelSecret, TunnelToken};
 use runtime::net::BoxStream;
+use tls::tunnel::Binding;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const ACCEPTED: u8 = 0;

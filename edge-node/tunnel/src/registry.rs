@@ -8,9 +8,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{crypto::tunnel::TunnelSecret, membership::node::NodeId, tls::tunnel::Binding};
+use crypto::tunnel::TunnelSecret;
 use futures_util::FutureExt as _;
+use membership::node::NodeId;
 use runtime::{log_limit::LogLimit, net::BoxStream, receive_window::WindowBudget};
+use tls::tunnel::Binding;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},

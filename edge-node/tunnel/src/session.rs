@@ -11,7 +11,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::site::origin::is_path;
 use futures_util::{FutureExt as _, TryFutureExt as _, future::ready};
 use h2::client::SendRequest;
 use http::Request;
@@ -20,6 +19,7 @@ use runtime::{
     receive_window::{CONNECTION_WINDOW, WINDOW_MIN, WindowBudget},
     sync::locked,
 };
+use site::origin::is_path;
 use tokio::{
     io::{AsyncWriteExt as _, copy_buf, sink},
     sync::{Notify, watch},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, io, net::Ipv4Addr, sync::Arc, time::Duration};
 
-use cluster::crypto::tunnel::{TunnelSecret, TunnelToken};
+use crypto::tunnel::{TunnelSecret, TunnelToken};
 use futures_util::{FutureExt as _, future::pending};
 use runtime::{
     net::BoxStream,

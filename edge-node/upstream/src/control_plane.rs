@@ -15,19 +15,17 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use cluster::{
-    crypto::{identity::NodeKey, invitation::Exchange, secret::ClusterSecret},
-    link::{
-        auth::{self, Signer},
-        envelope,
-    },
-    wire::{self, CopyVersion},
-};
+use crypto::{identity::NodeKey, invitation::Exchange, secret::ClusterSecret};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use http_body_util::{BodyExt as _, Full};
+use link::{
+    auth::{self, Signer},
+    envelope,
+};
 use runtime::{clock::Clock, timer::TimeLimit};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+use wire::CopyVersion;
 
 pub use self::site_registry::SiteRegistry;
 use crate::http_client::{self, Body, Document, Pool, RequestTimeouts, Reuse};
@@ -349,11 +347,11 @@ fn timeouts(head: Duration) -> RequestTimeouts {
 mod tests {
     use std::sync::Mutex;
 
-    use cluster::site::{Site, SiteMap, SiteSet};
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
     use runtime::net::SystemNet;
+    use site::{Site, SiteMap, SiteSet};
 
     use super::*;
     use crate::{

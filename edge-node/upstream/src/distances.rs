@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use cluster::membership::node::NodeId;
+use membership::node::NodeId;
 use runtime::process::test_variable;
 use serde::{Deserialize, Serialize};
 

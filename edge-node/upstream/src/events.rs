@@ -1,6 +1,6 @@
 //! Events for metrics.
 
-use cluster::membership::node::NodeId;
+use membership::node::NodeId;
 
 /// Events to count; the crate that owns the metrics implements this trait.
 pub trait Events: Send + Sync + 'static {

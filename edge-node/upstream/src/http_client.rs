@@ -31,19 +31,17 @@ mod warm;
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use cluster::{
-    link::Links,
-    tls::client::Connector,
-    wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX},
-};
 use http::{HeaderMap, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Empty, combinators::UnsyncBoxBody};
+use link::Links;
 use runtime::{
     net::Net,
     receive_window::{WINDOW_MIN, WindowBudget},
 };
+use tls::client::Connector;
 use tokio::time::{Instant, timeout, timeout_at};
+use wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 use self::{
     checkout::Checkout,
@@ -188,7 +186,7 @@ impl Pool {
         self.clone().with_links(None)
     }
 
-    /// Checks whether a request to this control plane URL must be wrapped in an [envelope](cluster::link::envelope).
+    /// Checks whether a request to this control plane URL must be wrapped in an [envelope](link::envelope).
     pub(crate) fn needs_envelope(&self, url: &str) -> bool {
         let Some((links, url)) = self.opener.links.as_ref().zip(url.parse::<Uri>().ok()) else {
             return false;

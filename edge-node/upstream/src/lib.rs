@@ -5,7 +5,7 @@
 //! - [`peers`]: which edges hold an object, which of them to use, and the requests to them;
 //! - [`control_plane`]: sites, rankings, certificates and purges; and [`origin`]: the origins of sites;
 //! - [`http_client`]: the connections under all of them;
-//! - [`distances`]: the source of round-trip times.
+//! - [`placement`]: the shields of a key; [`distances`]: the source of round-trip times.
 //!
 //! [`Upstream`] connects the parts, and callers use them directly. [`Events`] are for metrics.
 //!
@@ -20,6 +20,7 @@ mod events;
 pub mod http_client;
 pub mod origin;
 pub mod peers;
+pub mod placement;
 #[cfg(test)]
 mod scripted;
 pub mod shield;
@@ -29,19 +30,16 @@ pub mod transfer;
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::{Links, auth::Signer},
-    membership::{
-        node::{NodeId, Role},
-        view::ClusterView,
-    },
-    site::Site,
-    timeouts,
+use crypto::secret::ClusterSecret;
+use link::{Links, auth::Signer};
+use membership::{
+    node::{NodeId, Role},
+    view::ClusterView,
 };
-use runtime::receive_window::WindowBudget;
-use runtime::{clock::Clock, net::Net, sync::locked};
+use runtime::{clock::Clock, net::Net, receive_window::WindowBudget, sync::locked};
+use site::Site;
 use tokio::{sync::watch, task::JoinHandle};
+use wire::timeouts;
 
 pub use self::events::Events;
 use self::{
@@ -78,7 +76,7 @@ pub struct UpstreamConfig {
     /// Base URLs of the control planes, in order of preference.
     pub control_planes: Vec<String>,
     /// Version of the site registry that this node already has; 0 for none.
-    pub sites_version: cluster::wire::CopyVersion,
+    pub sites_version: wire::CopyVersion,
     /// The directory that stores the last ranking (`peers.json`), and buffered bodies.
     pub data_dir: PathBuf,
     /// The flow-control window of a response on a warm link, in bytes. It is limited to 1 to 8 MiB.

@@ -40,11 +40,6 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::{
-    object::{key::Key, source_error::SourceError},
-    site::{Site, origin::Origin, rules::Statuses},
-    wire::{HEALTH_PROBLEMS_MAX, OriginProblem, Overload},
-};
 use http::{
     Extensions, HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri,
     header::{HOST, UPGRADE},
@@ -52,10 +47,13 @@ use http::{
     uri::PathAndQuery,
 };
 use http_body::Body as _;
+use object::{key::Key, source_error::SourceError};
 use runtime::{clients, net::Net, receive_window::WindowBudget, timer::TimeLimit};
 use serde::{Deserialize, Serialize};
+use site::{Site, origin::Origin, rules::Statuses};
 use tokio::time::Instant;
 use tunnel::Tunnels;
+use wire::{HEALTH_PROBLEMS_MAX, OriginProblem, Overload};
 
 pub(crate) use self::response::hold_slot;
 use self::{

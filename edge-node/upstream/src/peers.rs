@@ -48,18 +48,15 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use cluster::{
-    crypto::identity::NodeKey,
-    membership::{
-        node::{NodeId, NodeInfo, ROUND_TRIPS_MAX, Role},
-        proximity::NetworkPath,
-        view::ClusterView,
-    },
-    object::{digest::Digest, key::Key},
-    placement::routes::TOLERANCE_MS,
-    wire::PeersResponse,
+use crypto::identity::NodeKey;
+use membership::{
+    node::{NodeId, NodeInfo, ROUND_TRIPS_MAX, Role},
+    proximity::NetworkPath,
+    view::ClusterView,
 };
+use object::{digest::Digest, key::Key};
 use tokio::{sync::watch, task::JoinHandle};
+use wire::PeersResponse;
 
 use self::{
     authors::Authors,
@@ -88,7 +85,7 @@ pub use self::{
     pieces::PieceStream,
     report::AvoidedPeer,
 };
-use crate::{control_plane::ControlPlanes, events::Events};
+use crate::{control_plane::ControlPlanes, events::Events, placement::routes::TOLERANCE_MS};
 
 /// The other edges of the cluster. Clones share everything.
 #[derive(Clone)]

@@ -13,16 +13,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    membership::{node::NodeId, view::ClusterView},
-    object::{key::Key, manifest::Manifest},
-    purge::Position,
-};
+use crypto::secret::ClusterSecret;
 use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use membership::{node::NodeId, view::ClusterView};
+use object::{key::Key, manifest::Manifest};
+use purge::Position;
 use runtime::{clock::Clock, forwarded::Scheme, net::SystemNet};
 use tokio::{
     io::AsyncReadExt as _,
@@ -59,7 +57,7 @@ pub(super) fn config(
         distances: Default::default(),
         view,
         control_planes: vec![],
-        sites_version: cluster::wire::CopyVersion::default(),
+        sites_version: wire::CopyVersion::default(),
         data_dir: PathBuf::new(),
         reach: HashMap::new(),
         certificates: Arc::new(|_| None),

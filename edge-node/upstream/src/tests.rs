@@ -1,15 +1,13 @@
 use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
-use cluster::{
-    crypto::identity::NodeKey,
-    membership::node::{NodeInfo, Phase, Role},
-    object::{digest::Holdings, key::Key, manifest::Manifest},
-    site::{Site, rules::Shield},
-};
+use crypto::identity::NodeKey;
 use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use membership::node::{NodeInfo, Phase, Role};
+use object::{digest::Holdings, key::Key, manifest::Manifest};
+use site::{Site, rules::Shield};
 use tokio::time::Instant;
 
 use super::{
@@ -48,7 +46,7 @@ async fn edge(name: &str, behaviour: Behaviour) -> (ScriptedServer, NodeInfo) {
     let digest = holdings.update_since(None).encode();
     let server = serving(move |request: Request<Incoming>| {
         let digest = digest.clone();
-        let is_digest_request = request.uri().path() == cluster::wire::DIGEST;
+        let is_digest_request = request.uri().path() == wire::DIGEST;
         async move {
             if is_digest_request {
                 Response::new(Full::from(digest))
@@ -71,7 +69,7 @@ fn object_response(behaviour: Behaviour) -> Response<Full<Bytes>> {
         pieces: vec![*blake3::hash(BODY).as_bytes()],
         fetched_by: id("edge-9"),
         fetched_at: 1,
-        as_of: cluster::purge::Position::default(),
+        as_of: purge::Position::default(),
     };
     let mut body = peers::encode_manifest_prefix(&manifest.encode().unwrap()).to_vec();
     match behaviour {
@@ -355,6 +353,7 @@ async fn shields_are_not_used_with_two_witnesses() {
     let view = watch::Sender::new(Arc::new(ClusterView::new(nodes)));
     let mut site = Site::new("www", &["www.test"], &["http://origin.test"]);
     site.shield = Some(Shield::Cluster);
+    let site = origin::SiteOrigins::new(site.into());
     for two_witnesses in [false, true] {
         let upstream = Upstream::new(UpstreamConfig {
             two_witnesses,

@@ -5,7 +5,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     external::pebble::{Pebble, PebbleConfig, get_over_tls},
     nodes::process::{Process, checkout},

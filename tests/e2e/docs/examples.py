@@ -170,7 +170,7 @@ def create_folder(origin):
 
 def content(key, name):
     if key == "database":
-        return min(ROOT.glob("cluster/data/maxmind-test/*City*.mmdb")).read_bytes()
+        return min(ROOT.glob("common/geo/data/maxmind-test/*City*.mmdb")).read_bytes()
     if key in ("ca_file", "cert_file", "cert"):
         return Path("test-cert.pem").read_bytes()
     if key in ("key_file", "key"):

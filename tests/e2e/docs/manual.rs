@@ -84,7 +84,7 @@ fn sources(path: &Path, all: &mut Vec<PathBuf>) {
 fn only_responses_to_other_nodes_sign_objects() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../edge-node");
     let mut files = Vec::new();
-    for folder in ["src", "fetch/src", "state/src"] {
+    for folder in ["src", "fetch/src", "popularity/src"] {
         sources(&root.join(folder), &mut files);
     }
     let signs = |file: &&PathBuf| {
@@ -130,7 +130,7 @@ fn registered(path: &str, prefix: &str) -> BTreeSet<String> {
 fn every_metric_of_both_programs_is_in_the_manual() {
     let page = file("docs/reference/metrics.md");
     for (program, prefix) in [
-        ("edge-node/state/src/metrics.rs", "edge_"),
+        ("edge-node/metrics/src/lib.rs", "edge_"),
         ("control-plane/src/metrics.rs", "control_plane_"),
     ] {
         let quoted = page.split('`').filter(|text| text.starts_with(prefix));

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{

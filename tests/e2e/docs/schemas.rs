@@ -24,13 +24,18 @@ fn the_schemas_match_the_types() {
 #[test]
 fn the_site_reference_matches_the_declarations() {
     const PAGE: &str = "docs/reference/sites.md";
-    let schemas = cluster::site::keys::schemas();
+    let schemas = site::keys::schemas();
     let declared_row = |line: &str| {
         let (key, _) = line.strip_prefix("| `")?.split_once("` |")?;
         let (default, meaning) = cells(schemas.get(key)?);
         Some(format!("| `{key}` | {default} | {meaning} |"))
     };
     let page = fs::read_to_string(checkout().join(PAGE)).unwrap();
+    for key in schemas.keys().filter(|key| !key.contains('.')) {
+        let is_listed =
+            page.contains(&format!("| `{key}` |")) || page.contains(&format!("| `{key}."));
+        assert!(is_listed, "add the row | `{key}` | to {PAGE}");
+    }
     let lines = page.lines();
     let lines = lines.map(|line| declared_row(line).unwrap_or_else(|| line.to_owned()) + "\n");
     assert_current(PAGE, &lines.collect::<String>());

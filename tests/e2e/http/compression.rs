@@ -4,7 +4,6 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use cluster::site::compression::Coding;
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin},
@@ -14,6 +13,7 @@ use harness::{
     },
 };
 use http::Method;
+use site::compression::Coding;
 
 use crate::{alone, heard_of, installed, started, stored};
 

@@ -2,7 +2,6 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::Site;
 use futures_util::future::join_all;
 use harness::{
     clients::{http2::Http2, http3::read_response},
@@ -14,6 +13,7 @@ use harness::{
 };
 use http::{Method, Request};
 use serde_json::json;
+use site::Site;
 use tokio::sync::watch;
 
 use super::http3::edge::Http3Edge;

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use cluster::site::rules::Shield;
 use harness::{
     clients::client::{Client, Response, get_h2c},
     doubles::origin::{MockResponse, Origin, ReceivedRequest, Script},
@@ -13,6 +12,7 @@ use harness::{
     },
 };
 use http::Method;
+use site::rules::Shield;
 
 use crate::{SECOND, alone, installed, peers::shield, started, stored};
 

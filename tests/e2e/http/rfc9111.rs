@@ -39,8 +39,8 @@ mod vary;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::site::rules::Shield;
 use harness::doubles::origin::Origin;
+use site::rules::Shield;
 
 use self::{
     gaps::KNOWN_GAPS,

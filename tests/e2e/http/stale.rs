@@ -2,7 +2,6 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::rules::{RangeMiss, Shield};
 use harness::{
     clients::client::{Client, get_h2c},
     doubles::origin::{Framing, MockResponse, Origin, Script},
@@ -14,6 +13,7 @@ use harness::{
 };
 use http::Method;
 use http_body_util::BodyExt as _;
+use site::rules::{RangeMiss, Shield};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

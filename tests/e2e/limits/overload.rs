@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use cluster::site::Site;
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin},
@@ -14,6 +13,7 @@ use harness::{
     },
 };
 use settings::quantity::Span;
+use site::Site;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

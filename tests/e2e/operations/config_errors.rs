@@ -82,7 +82,7 @@ async fn an_invalid_configuration_is_rejected_with_its_key_and_value() {
     let control = cluster.control();
     let good = control.read_config().unwrap();
     let foreign = harness::nodes::process::checkout()
-        .join("cluster/data/maxmind-test/GeoLite2-ASN-Test.mmdb");
+        .join("common/geo/data/maxmind-test/GeoLite2-ASN-Test.mmdb");
     assert!(foreign.is_file());
     let junk = cluster.root.join("junk.mmdb");
     fs::write(&junk, "this is no database").unwrap();

@@ -4,7 +4,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},

@@ -209,7 +209,7 @@ async fn an_edge_explains_what_is_cached_and_why() {
     assert_eq!(known.status, 200, "{}", known.text());
     let known = known.json().unwrap();
     let key = known["key"].as_str().unwrap();
-    assert!(key.parse::<cluster::object::key::Key>().is_ok(), "{known}");
+    assert!(key.parse::<object::key::Key>().is_ok(), "{known}");
     let unknown = edge.explain("/b").await.unwrap();
     assert_ne!(known["key"], unknown["key"]);
     assert_eq!(edge.get_admin("/livez").await.unwrap().status, 200);

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use anyhow::ensure;
-use cluster::wire::{Preview, SiteChangeResponse};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -15,6 +14,7 @@ use harness::{
 use http::Method;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
+use wire::{Preview, SiteChangeResponse};
 
 use super::{
     reload::reload,

@@ -49,7 +49,7 @@ fn localize(value: &mut Value, dir: &Path) {
         Value::Array(values) => values.iter_mut().for_each(|value| localize(value, dir)),
         Value::Table(table) => table.iter_mut().for_each(|(_, value)| localize(value, dir)),
         Value::String(text) if text.ends_with(".mmdb") => {
-            let database = checkout().join("cluster/data/maxmind-test/GeoLite2-City-Test.mmdb");
+            let database = checkout().join("common/geo/data/maxmind-test/GeoLite2-City-Test.mmdb");
             *text = database.display().to_string();
         }
         Value::String(text) if text.starts_with("/etc/") || text.starts_with("/var/log/") => {

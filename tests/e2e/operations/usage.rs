@@ -5,7 +5,7 @@ use std::{ops::AddAssign, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use cluster::{crypto::secret::ClusterSecret, wire::Summaries};
+use crypto::secret::ClusterSecret;
 use harness::{
     clients::client::{Client, get_h2c},
     doubles::{
@@ -27,6 +27,7 @@ use tokio::{
     process::Command,
     time::{sleep, timeout},
 };
+use wire::Summaries;
 
 use crate::{
     SECOND, installed,

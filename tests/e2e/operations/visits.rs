@@ -132,7 +132,7 @@ async fn a_visit_ends_at_an_edge_of_an_earlier_release() {
     ]);
     start(&mut cluster, internet).await;
     finds(cluster.control(), &[]).await;
-    assert_eq!(origin.received(cluster::wire::visit::PATH).len(), 0);
+    assert_eq!(origin.received(wire::visit::PATH).len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,7 +177,7 @@ async fn doctor_reports_what_visitors_get_and_sends_nothing_to_the_origin() {
         internet.forward(ports);
         finds(cluster.control.as_ref().unwrap(), expected).await;
     }
-    assert_eq!(origin.received(cluster::wire::visit::PATH).len(), 0);
+    assert_eq!(origin.received(wire::visit::PATH).len(), 0);
     assert_eq!(edge.get("/").await.unwrap().status, 301);
     eventually("only the visitor's request is counted", async || {
         ensure!(edge.metric("edge_requests_total", &[]).await? == 1.0);

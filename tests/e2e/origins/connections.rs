@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use cluster::{certificate::authority::Authority, site::credentials::OriginHeader};
+use certificate::authority::Authority;
 use harness::{
     clients::{client::Client, wire::Wire},
     doubles::origin::{MockResponse, Origin, Script},
@@ -22,6 +22,7 @@ use hyper::client::conn::http2::SendRequest;
 use runtime::clock::Clock;
 use serde_json::json;
 use settings::quantity::Span;
+use site::credentials::OriginHeader;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpSocket, TcpStream},
@@ -556,7 +557,7 @@ async fn an_origin_can_require_a_client_certificate_and_a_secret_header() {
             value_file: None,
             sealed_value: None,
         });
-        site.health = Some(cluster::site::health::HealthRule::new("/"));
+        site.health = Some(site::health::HealthRule::new("/"));
     });
     let cluster = started(plan).await;
     let edge = &cluster.edges[0];

@@ -3,12 +3,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use cluster::site::{
-    health::HealthRule,
-    origin::Origin as SiteOrigin,
-    privacy::{ClientAddress, Privacy},
-    rules::Statuses,
-};
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
@@ -19,6 +13,12 @@ use harness::{
 };
 use http::Method;
 use settings::quantity::Span;
+use site::{
+    health::HealthRule,
+    origin::Origin as SiteOrigin,
+    privacy::{ClientAddress, Privacy},
+    rules::Statuses,
+};
 use tokio::time::sleep;
 
 use crate::{SECOND, operations::doctor::doctor_prints, started, stored};

@@ -1,7 +1,6 @@
 //! Sharing between edges: each object is fetched from the origin once.
 
 use anyhow::ensure;
-use cluster::site::rules::Shield;
 use harness::{
     clients::{cache_status::Source, client::Client, mirror::Mirror},
     doubles::origin::{MockResponse, Origin},
@@ -12,6 +11,7 @@ use harness::{
     },
     pattern::Pattern,
 };
+use site::rules::Shield;
 
 use crate::{Docs, SECOND, heard_of, purge::completeness::purge, started, stored};
 

@@ -14,7 +14,6 @@ use std::{
 };
 
 use anyhow::ensure;
-use cluster::site::rules::Shield;
 use futures_util::future::join_all;
 use harness::{
     clients::client::Client,
@@ -29,6 +28,7 @@ use harness::{
 use http::Method;
 use http_body_util::BodyExt as _;
 use serde_json::json;
+use site::rules::Shield;
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},

@@ -33,7 +33,7 @@ fn public(response: MockResponse) -> MockResponse {
 
 /// Makes each edge fetch from the origin itself.
 fn without_shields(plan: Plan) -> Plan {
-    plan.site(|site| site.shield = Some(cluster::site::rules::Shield::None))
+    plan.site(|site| site.shield = Some(site::rules::Shield::None))
 }
 
 /// Three edges in front of one file. The origin refuses the token `bad`, and names any other in `X-User`.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use cluster::site::rules::Shield;
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
 use harness::{
     clients::client::{Client, HashedResponse},
@@ -15,6 +14,7 @@ use harness::{
     },
     pattern::Pattern,
 };
+use site::rules::Shield;
 use tokio::time::Instant;
 
 use crate::{heard_of, started, stored};

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use cluster::wire::{WarmNode, WarmSource, WarmState, WarmStatus};
 use harness::{
     clients::{cache_status::Source, client::Client},
     doubles::origin::{MockResponse, Origin},
@@ -17,6 +16,7 @@ use http::Method;
 use serde_json::json;
 use settings::quantity::Span;
 use tokio::sync::watch;
+use wire::{WarmNode, WarmSource, WarmState, WarmStatus};
 
 use crate::{
     SECOND, heard_of,

@@ -3,7 +3,6 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::rules::RangeMiss;
 use futures_util::future::join_all;
 use harness::{
     clients::{
@@ -18,6 +17,7 @@ use harness::{
     },
     pattern::Pattern,
 };
+use site::rules::RangeMiss;
 
 use crate::{heard_of, started, stored};
 

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::rules::Shield;
 use harness::{
     clients::client::{Client, HashedResponse},
     doubles::origin::{MockResponse, Origin},
@@ -16,6 +15,7 @@ use harness::{
     pattern::Pattern,
 };
 use http::Method;
+use site::rules::Shield;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

@@ -5,13 +5,7 @@ use std::{collections::HashSet, fmt, time::Duration};
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::auth::Signer,
-    object::key::Key,
-    site::{Site, rules::Shield},
-    wire::FILL,
-};
+use crypto::secret::ClusterSecret;
 use futures_util::future::join_all;
 use harness::{
     clients::{
@@ -27,12 +21,16 @@ use harness::{
     pattern::Pattern,
 };
 use http_body_util::BodyExt as _;
+use link::auth::Signer;
+use object::key::Key;
 use runtime::clock::Clock;
+use site::{Site, rules::Shield};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 use toml::Value;
+use wire::FILL;
 
 use crate::{SECOND, expire, in_flight, reached, started, stored};
 

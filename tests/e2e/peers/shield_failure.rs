@@ -7,7 +7,6 @@ use std::sync::{
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::rules::Shield;
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -18,6 +17,7 @@ use harness::{
 };
 use http::Method;
 use settings::quantity::Span;
+use site::rules::Shield;
 use tokio::{sync::watch, task::JoinSet};
 
 use crate::{

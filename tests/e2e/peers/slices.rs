@@ -8,12 +8,6 @@ use std::sync::{
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::{
-    Site,
-    origin::Origin as SiteOrigin,
-    rules::{RangeMiss, Shield},
-    takedown::Takedown,
-};
 use futures_util::future::join_all;
 use harness::{
     clients::{
@@ -30,6 +24,12 @@ use harness::{
 use http::Method;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::json;
+use site::{
+    Site,
+    origin::Origin as SiteOrigin,
+    rules::{RangeMiss, Shield},
+    takedown::Takedown,
+};
 
 use crate::{SECOND, expire, heard_of, peers::shield, security::tokens::call};
 

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use anyhow::ensure;
-use cluster::site::rules::RangeMiss;
 use futures_util::future::join_all;
 use harness::{
     clients::client::Client,
@@ -15,6 +14,7 @@ use harness::{
     pattern::Pattern,
 };
 use http_body_util::BodyExt as _;
+use site::rules::RangeMiss;
 use tokio::sync::watch;
 
 use super::routes::{SINGAPORE, VIRGINIA, world};

@@ -14,7 +14,6 @@ use std::sync::{
 };
 
 use anyhow::{Result, ensure};
-use cluster::wire::{PurgePage, PurgeState, PurgeStatus};
 use harness::{
     clients::client::Response,
     doubles::origin::{MockResponse, Origin},
@@ -22,6 +21,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::{Value, json};
+use wire::{PurgePage, PurgeState, PurgeStatus};
 
 use crate::{purge::invalidation, security::tokens::call, started};
 

@@ -10,7 +10,6 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster::wire::{PurgeState, PurgeStatus};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -24,6 +23,7 @@ use harness::{
 use http::Method;
 use serde_json::json;
 use tokio::{task::JoinSet, time::sleep};
+use wire::{PurgeState, PurgeStatus};
 
 use crate::{
     SECOND, installed,

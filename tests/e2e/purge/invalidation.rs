@@ -10,7 +10,6 @@ use std::{
 };
 
 use anyhow::ensure;
-use cluster::{purge::Scope, site::Site};
 use harness::{
     clients::client::{Client, get_h2c},
     doubles::{
@@ -25,6 +24,8 @@ use harness::{
     pattern::Pattern,
 };
 use http::Method;
+use purge::Scope;
+use site::Site;
 use tokio::{sync::watch, time::sleep};
 
 use crate::{SECOND, heard_of, started, stored, unshared};

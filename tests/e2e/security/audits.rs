@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
-use cluster::site::rules::Shield;
 use harness::{
     clients::{cache_status::Source, client::Client},
     doubles::{
@@ -16,6 +15,7 @@ use harness::{
     },
 };
 use serde_json::Value;
+use site::rules::Shield;
 use tokio::sync::watch;
 
 use crate::{heard_of, security::tokens::command, started, stored};

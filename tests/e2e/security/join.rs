@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::crypto::{invitation::Token, secret::ClusterSecret};
+use crypto::{invitation::Token, secret::ClusterSecret};
 use edge_node::edge::data_dir::{cluster_paths, copy_paths};
 use harness::{
     clock::TestClock,

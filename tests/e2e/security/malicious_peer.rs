@@ -11,14 +11,8 @@ use std::{
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use cluster::{
-    certificate::authority::Authority,
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    link::auth::{self, Signer},
-    membership::node::NodeId,
-    object::{digest::UPDATE_BYTES_MAX, key::Key},
-    wire,
-};
+use certificate::authority::Authority;
+use crypto::{identity::NodeKey, secret::ClusterSecret};
 use futures_util::future::join_all;
 use harness::{
     clients::client::Client,
@@ -32,6 +26,9 @@ use harness::{
     },
 };
 use http::Method;
+use link::auth::{self, Signer};
+use membership::node::NodeId;
+use object::{digest::UPDATE_BYTES_MAX, key::Key};
 use runtime::clock::Clock;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

@@ -3,7 +3,6 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::rules::Shield;
 use harness::{
     clients::client::Client,
     doubles::{
@@ -15,6 +14,7 @@ use harness::{
         process::eventually,
     },
 };
+use site::rules::Shield;
 
 use crate::{
     heard_of,

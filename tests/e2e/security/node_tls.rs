@@ -11,19 +11,10 @@ use std::{
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use cluster::{
-    certificate::authority::Authority,
-    crypto::{
-        identity::{KEY_FILE, NodeKey},
-        secret::ClusterSecret,
-    },
-    link::{
-        Links, LinksParts, PlainLinks,
-        auth::{self, Signer},
-    },
-    membership::node::NodeId,
-    site::{credentials::OriginHeader, rules::Shield},
-    wire,
+use certificate::authority::Authority;
+use crypto::{
+    identity::{KEY_FILE, NodeKey},
+    secret::ClusterSecret,
 };
 use harness::{
     clients::{
@@ -46,10 +37,16 @@ use http::{Method, Request};
 use http_body_util::Full;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use link::{
+    Links, LinksParts, PlainLinks,
+    auth::{self, Signer},
+};
+use membership::node::NodeId;
 use runtime::{clock::Clock, net::SystemNet};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
 use serde_json::json;
+use site::{credentials::OriginHeader, rules::Shield};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::watch,

@@ -1,7 +1,6 @@
 //! Only administrators read the paths of visitors' URLs.
 
 use anyhow::ensure;
-use cluster::wire::MAC_HEADER;
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -10,6 +9,7 @@ use harness::{
 use http::Method;
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
+use wire::MAC_HEADER;
 
 use super::tokens::{call, create_token};
 use crate::started;

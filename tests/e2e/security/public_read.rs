@@ -1,7 +1,6 @@
 //! API reads without a token.
 
 use anyhow::ensure;
-use cluster::wire::{MAC_HEADER, NODE_HEADER};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -13,6 +12,7 @@ use harness::{
 use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use wire::{MAC_HEADER, NODE_HEADER};
 
 use super::tokens::{call, command, create_token};
 use crate::{sites::registry, started};

@@ -11,11 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use cluster::{
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    link::auth::Signer,
-    wire,
-};
+use crypto::{identity::NodeKey, secret::ClusterSecret};
 use harness::{
     clients::{cache_status::Source, client::Client},
     doubles::origin::{MockResponse, Origin},
@@ -26,6 +22,7 @@ use harness::{
     },
 };
 use http::Method;
+use link::auth::Signer;
 use runtime::clock::Clock;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::{Value, json};

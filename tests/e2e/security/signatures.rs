@@ -1,13 +1,13 @@
 //! Which edge signs an object that travels between edges, and bodies that do not match their digest header.
 
 use bytes::Bytes;
-use cluster::site::rules::Shield;
 use harness::{
     clients::{cache_status::Source, client::Client},
     doubles::origin::{Framing, MockResponse, Origin},
     nodes::cluster::{Cluster, HOST, Node, Plan},
 };
 use http::Method;
+use site::rules::Shield;
 
 use crate::{
     SECOND, alone, heard_of,

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::ensure;
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     external::pebble::get_over_tls,

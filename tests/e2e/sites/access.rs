@@ -4,7 +4,6 @@ use std::{fs, path::Path};
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::site::signed::{Grant, sign};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -16,6 +15,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
+use site::signed::{Grant, sign};
 
 use super::{
     registry,

@@ -15,7 +15,6 @@ use std::{
 };
 
 use anyhow::Result;
-use cluster::site::{Site, preset::Preset};
 use harness::{
     external::browser::Page,
     nodes::{
@@ -24,6 +23,7 @@ use harness::{
     },
 };
 use settings::quantity::Span;
+use site::{Site, preset::Preset};
 use tokio::net::TcpStream;
 
 use crate::{SECOND, installed, started};

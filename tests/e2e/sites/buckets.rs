@@ -7,13 +7,13 @@ mod servers;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use cluster::site::Site;
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin},
     nodes::cluster::{Cluster, HOST, Node},
 };
 use http::Method;
+use site::Site;
 use toml::Table;
 
 use super::rules::{cluster_with_rules, edge_with_rules};

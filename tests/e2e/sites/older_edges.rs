@@ -1,7 +1,7 @@
 //! Edges of the previous release and sites with keys that they do not know: the edges fail closed.
 
+use ::site::rules::Shield;
 use anyhow::ensure;
-use cluster::site::rules::Shield;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{

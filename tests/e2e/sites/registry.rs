@@ -2,7 +2,6 @@
 //! persisted.
 
 use anyhow::{Result, ensure};
-use cluster::wire::{SiteAction, SiteChangeResponse, SiteHistory};
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin},
@@ -14,6 +13,7 @@ use harness::{
 use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use wire::{SiteAction, SiteChangeResponse, SiteHistory};
 
 use crate::{
     SECOND, saved,

@@ -1,7 +1,6 @@
 //! Changes to sites that the API rejects.
 
 use bytes::Bytes;
-use cluster::wire::SiteChangeResponse;
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -9,6 +8,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::{Value, json};
+use wire::SiteChangeResponse;
 
 use super::registry::{HOST, all_respond, cluster, put, site};
 use crate::security::tokens::call;

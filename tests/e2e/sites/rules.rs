@@ -1,7 +1,6 @@
 //! Site rules, and their effect on clients and origins.
 
 use anyhow::ensure;
-use cluster::site::Site;
 use harness::{
     clients::{cache_status::Source, client::Response},
     doubles::origin::{MockResponse, Origin, Script},
@@ -10,6 +9,7 @@ use harness::{
         process::{eventually, run},
     },
 };
+use site::Site;
 use toml::{Table, Value};
 
 use crate::{heard_of, started, stored};

@@ -1,10 +1,10 @@
 //! Responses that come from another path than the visitor's: fallbacks, rewrites and the pages of static sites.
 
-use cluster::site::signed::{Grant, sign};
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::cluster::HOST,
 };
+use site::signed::{Grant, sign};
 
 use super::rules::{cluster_with_rules, edge_with_rules};
 use crate::hit;

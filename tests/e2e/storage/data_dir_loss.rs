@@ -4,7 +4,7 @@
 use std::{fs, path::Path};
 
 use anyhow::ensure;
-use cluster::crypto::secret::ClusterSecret;
+use crypto::secret::ClusterSecret;
 use harness::{
     clients::client::Response,
     doubles::origin::{MockResponse, Origin},

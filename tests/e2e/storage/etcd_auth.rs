@@ -3,7 +3,6 @@
 use std::{fs, path::Path, sync::Arc};
 
 use anyhow::ensure;
-use cluster::tls::client::TlsFiles;
 use control_plane::store::{Change, EtcdConfig, Store};
 use harness::{
     doubles::origin::Origin,
@@ -13,6 +12,7 @@ use harness::{
 use http::Method;
 use runtime::net::SystemNet;
 use serde_json::json;
+use tls::client::TlsFiles;
 
 use crate::{
     installed,

@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt as _};
 
 use anyhow::{Result, ensure};
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     clients::client::Client,
     clock::TestClock,

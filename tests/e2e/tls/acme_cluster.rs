@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use cluster::certificate::{Certificate, authority::Authority};
+use certificate::{Certificate, authority::Authority};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::certificate::{
+use certificate::{
     acme::{
         AccountKey, AcmeChallenges, AcmeSection, ChallengeKind, Client, DirectorySection,
         self_check,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},

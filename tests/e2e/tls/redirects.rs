@@ -3,16 +3,7 @@
 
 use anyhow::ensure;
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::auth::Signer,
-    site::{
-        Site, SiteSet,
-        https::{Hsts, PlainHttp},
-        keys::newest_generation,
-    },
-    wire::CONTROL_PLANES,
-};
+use crypto::secret::ClusterSecret;
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
@@ -22,7 +13,14 @@ use harness::{
     },
 };
 use http::Method;
+use link::auth::Signer;
 use runtime::clock::Clock;
+use site::{
+    Site, SiteSet,
+    https::{Hsts, PlainHttp},
+    keys::newest_generation,
+};
+use wire::CONTROL_PLANES;
 
 use crate::{SECOND, sites::registry, started, unshared};
 

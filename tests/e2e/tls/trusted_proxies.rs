@@ -3,7 +3,6 @@
 use std::{fs, net::SocketAddr, path::Path};
 
 use anyhow::{Result, ensure};
-use cluster::site::Site;
 use harness::{
     clients::{client::Client, wire::Wire},
     doubles::origin::{MockResponse, Origin},
@@ -14,6 +13,7 @@ use harness::{
     },
 };
 use http::Method;
+use site::Site;
 use toml::Value;
 
 use crate::{installed, started};

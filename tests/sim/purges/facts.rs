@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::purge::{Position, Scope};
+use purge::{Position, Scope};
 
 /// One object of the site.
 pub(super) struct Object {

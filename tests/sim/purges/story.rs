@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use cluster::{
-    purge::{Position, Scope},
-    wire::{PURGES, PurgePage, PurgeRequest, PurgeState, PurgeStatus, PurgeWait},
-};
 use http::Method;
+use purge::{Position, Scope};
 use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
+use wire::{PURGES, PurgePage, PurgeRequest, PurgeState, PurgeStatus, PurgeWait};
 
 use super::{
     facts::{LIMIT, OBJECTS, ends},

@@ -18,16 +18,8 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use clap::Parser;
-use cluster::{
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    geo::GeoPoint,
-    link::{AcceptedConnection, Links, LinksParts, PlainLinks},
-    membership::{
-        Membership, MembershipConfig,
-        node::{NodeId, NodeInfo, Phase, Role},
-    },
-    wire::{PURGES, PurgeApplied, PurgePush, Summaries},
-};
+use crypto::{identity::NodeKey, secret::ClusterSecret};
+use geo::GeoPoint;
 use harness::{
     doubles::{
         origin::Origin,
@@ -43,6 +35,11 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use link::{AcceptedConnection, Links, LinksParts, PlainLinks};
+use membership::{
+    Membership, MembershipConfig,
+    node::{NodeId, NodeInfo, Phase, Role},
+};
 use runtime::{
     clock::Clock,
     net::{BoxStream, PrefixedStream, SystemNet},
@@ -53,6 +50,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, interval, sleep},
 };
+use wire::{PURGES, PurgeApplied, PurgePush, Summaries};
 
 /// The maximum number of sites that the control plane accepts in one change.
 const SITES_PER_BATCH: usize = 40;

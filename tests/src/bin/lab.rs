@@ -17,7 +17,6 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use cluster::site::Site;
 use harness::{
     doubles::origin::{Directory, MockResponse, Origin},
     links::{
@@ -31,6 +30,7 @@ use harness::{
     pattern::Pattern,
 };
 use runtime::process::shutdown_signal;
+use site::Site;
 
 /// Size of the generated download.
 const DOWNLOAD_BYTES: u64 = 48 << 20;

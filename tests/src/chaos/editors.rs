@@ -3,13 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
-use cluster::{
-    site::PURGE_LIMIT_DEFAULT,
-    wire::{PURGES, PurgeRequest, PurgeState, PurgeStatus},
-};
 use http::Method;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
+use site::PURGE_LIMIT_DEFAULT;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
+use wire::{PURGES, PurgeRequest, PurgeState, PurgeStatus};
 
 use super::{
     scene::Scene,
@@ -142,7 +140,7 @@ fn binding_after(status: &PurgeStatus, edge: usize, responded_at: Duration) -> D
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::PurgeReceipt;
+    use wire::PurgeReceipt;
 
     use super::*;
 

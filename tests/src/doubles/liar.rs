@@ -17,21 +17,7 @@ use std::{
 
 use anyhow::Result;
 use bytes::Bytes;
-use cluster::{
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    link::{AcceptedConnection, Links, LinksParts, PlainLinks},
-    membership::{
-        Membership, MembershipConfig,
-        node::{DigestVersion, NodeId, NodeInfo, Role},
-    },
-    object::{
-        digest::Holdings,
-        key::Key,
-        manifest::{Manifest, PIECE_BYTES, author::Author, piece_hashes},
-    },
-    purge::Position,
-    wire::{self, PurgeApplied, PurgePage, PurgePush},
-};
+use crypto::{identity::NodeKey, secret::ClusterSecret};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
@@ -41,9 +27,21 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
+use link::{AcceptedConnection, Links, LinksParts, PlainLinks};
+use membership::{
+    Membership, MembershipConfig,
+    node::{DigestVersion, NodeId, NodeInfo, Role},
+};
+use object::{
+    digest::Holdings,
+    key::Key,
+    manifest::{Manifest, PIECE_BYTES, author::Author, piece_hashes},
+};
+use purge::Position;
 use runtime::{clock::Clock, net::SystemNet};
 use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 use upstream::peers;
+use wire::{PurgeApplied, PurgePage, PurgePush};
 
 use crate::{clients::client::Response as Fetched, lock, nodes::cluster::Cluster};
 
@@ -575,7 +573,7 @@ fn mix(x: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use cluster::object::digest::Digest;
+    use object::digest::Digest;
 
     use super::*;
 

@@ -8,15 +8,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::auth::{self, Signer},
-    membership::node::NodeId,
-    purge::{Position, Purge, Record, Scope},
-    wire::{MAC_HEADER, PURGES, PurgeApplied, PurgePage, PurgePush},
-};
+use crypto::secret::ClusterSecret;
 use http::Method;
+use link::auth::{self, Signer};
+use membership::node::NodeId;
+use purge::{Position, Purge, Record, Scope};
 use runtime::clock::Clock;
+use wire::{MAC_HEADER, PURGES, PurgeApplied, PurgePage, PurgePush};
 
 use crate::{
     clients::client::Client,

@@ -2,17 +2,15 @@
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use cluster::{
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    link::auth::{Signer, body_parameter},
-    membership::node::NodeId,
-    wire::{
-        CONTROL_PLANES, LatencyHistogram, SUMMARIES, Share, SiteSummary, Summaries, SummariesAck,
-        Summary, Traffic,
-    },
-};
+use crypto::{identity::NodeKey, secret::ClusterSecret};
 use http::Method;
+use link::auth::{Signer, body_parameter};
+use membership::node::NodeId;
 use runtime::clock::Clock;
+use wire::{
+    CONTROL_PLANES, LatencyHistogram, SUMMARIES, Share, SiteSummary, Summaries, SummariesAck,
+    Summary, Traffic,
+};
 
 use crate::{clients::client::Client, nodes::cluster::JSON};
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::{certificate::authority::Authority, tls::client::Connector};
+use certificate::authority::Authority;
 use http::Request;
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::rt::TokioIo;
@@ -16,6 +16,7 @@ use runtime::{
 };
 use serde_json::json;
 use tempfile::TempDir;
+use tls::client::Connector;
 
 use crate::{
     clients::client::Response,

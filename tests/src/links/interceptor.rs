@@ -10,17 +10,15 @@ use std::{
 use anyhow::{Result, anyhow};
 use async_trait::async_trait;
 use bytes::BytesMut;
-use cluster::{
-    crypto::{
-        identity::NodeKey,
-        secret::{self, ClusterSecret},
-    },
-    link::{Links, LinksParts, PlainLinks},
-    membership::{node::NodeId, view::ClusterView},
-    tls::{Identities, Identity, accept::Acceptor, tickets::Tickets},
+use crypto::{
+    identity::NodeKey,
+    secret::{self, ClusterSecret},
 };
+use link::{Links, LinksParts, PlainLinks};
+use membership::{node::NodeId, view::ClusterView};
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ED25519};
 use runtime::{clock::Clock, net::SystemNet};
+use tls::{Identities, Identity, accept::Acceptor, tickets::Tickets};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::geo::GeoPoint;
+use geo::GeoPoint;
 
 /// Round-trip time per 100 km of great circle, in milliseconds: the slope of a least-squares line through Microsoft's
 /// published medians between 49 Azure regions (2,258 directed pairs, CC BY 4.0,

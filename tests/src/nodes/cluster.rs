@@ -15,8 +15,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::{Site, origin::Origin, rules::Shield};
 use runtime::timer::TEST_SLACK;
+use site::{Site, origin::Origin, rules::Shield};
 use tempfile::TempDir;
 use toml::{Table, Value};
 use upstream::distances::{Distances, TEST_DISTANCES};

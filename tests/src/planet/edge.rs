@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-use cluster::{
-    geo::GeoPoint,
-    membership::node::{NodeInfo, Phase, Role},
-    object::{digest::Holdings, key::Key},
-};
+use geo::GeoPoint;
+use membership::node::{NodeInfo, Phase, Role};
+use object::{digest::Holdings, key::Key};
 use upstream::peers::health::PeerHealth;
 
 /// The index of a fetch in its run.

@@ -11,17 +11,15 @@ use std::{
 };
 
 use anyhow::Result;
-use cluster::{
-    membership::node::{NodeId, NodeInfo},
-    object::{digest::Digest, key::Key},
-    timeouts,
-};
+use membership::node::{NodeId, NodeInfo};
+use object::{digest::Digest, key::Key};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::Instant;
 use upstream::{
     peers::health::{PeerHealth, Severity},
     shield::route::{Level, may_join},
 };
+use wire::timeouts;
 
 use super::{
     demand::Demand,

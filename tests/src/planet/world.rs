@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use cluster::geo::{GeoPoint, MS_PER_KM, NEAR_MS};
+use geo::{GeoPoint, MS_PER_KM, NEAR_MS};
 use rand::{Rng, RngExt as _};
 
 const SITES: &str = include_str!("../../data/azure-regions.csv");

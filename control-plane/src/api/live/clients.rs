@@ -30,7 +30,7 @@ const QUEUE_MAX: usize = 256;
 pub(super) enum Rights {
     /// Events for everybody with read access.
     Read,
-    /// Traffic statistics, and the [hidden](cluster::site::hidden) values in changes.
+    /// Traffic statistics, and the [hidden](site::hidden) values in changes.
     Usage,
     /// Changes to tokens and invitations, and the [paths](crate::api::paths) of URLs.
     Admin,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cluster::wire::Traffic;
 use serde::Serialize;
+use wire::Traffic;
 
 use crate::{store::json, usage};
 

@@ -8,12 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    membership::node::NodeId,
-    wire::{PurgeReceipt, PurgeState},
-};
+use membership::node::NodeId;
 use serde::Serialize;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
+use wire::{PurgeReceipt, PurgeState};
 
 use super::{
     clients::Rights,

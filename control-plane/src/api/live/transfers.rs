@@ -3,12 +3,10 @@
 
 use std::{collections::VecDeque, sync::Mutex};
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{Summaries, Transfer},
-};
+use membership::node::NodeId;
 use runtime::sync::locked;
 use serde::Serialize;
+use wire::{Summaries, Transfer};
 
 /// Maximum number of queued samples. Beyond it, new samples replace the oldest.
 const QUEUE_MAX: usize = 25;
@@ -50,8 +48,8 @@ impl Transfers {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::{Machine, Summary};
     use serde_json::json;
+    use wire::{Machine, Summary};
 
     use super::*;
 

@@ -4,13 +4,13 @@
 //! Doc comments become descriptions. A type is listed under its name, or under that of `#[schemars(rename)]`, unless it
 //! has `#[schemars(inline)]`. Generated clients depend on these names.
 
-use cluster::site::Site;
 use schemars::{
     JsonSchema, Schema, SchemaGenerator,
     generate::{Contract, SchemaSettings},
     transform::{RecursiveTransform, Transform as _},
 };
 use serde_json::{Map, Value, json};
+use site::Site;
 
 /// A file for `control-plane sites apply`.
 #[derive(Debug, JsonSchema)]

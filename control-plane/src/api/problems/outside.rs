@@ -6,11 +6,9 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{
-    certificate::names::is_public,
-    membership::node::{NodeInfo, Role},
-    tls::client::Connector,
-};
+use certificate::names::is_public;
+use membership::node::{NodeInfo, Role};
+use tls::client::Connector;
 
 use super::any_host;
 use crate::{

@@ -11,11 +11,11 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::purge_dialects::{TranslateError, translate};
 use futures_util::future::join_all;
 use http_body_util::LengthLimitError;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::json;
+use wire::purge_dialects::{TranslateError, translate};
 
 use super::{App, REQUEST_BYTES_MAX, perform, too_large};
 use crate::{

@@ -1,10 +1,10 @@
 //! Parses the JSON of purge requests. Pure.
 
 use axum::http::StatusCode;
-use cluster::wire::PurgeRequest;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
 use settings::text;
+use wire::PurgeRequest;
 
 use crate::api::{
     ApiError,
@@ -71,11 +71,9 @@ fn invalid_field(field: &str, reason: impl ToString) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        purge::{Purge, SCOPES_MAX, Scope},
-        purge_dialects::resolve,
-        site::{Site, SiteMap, SiteSet},
-    };
+    use purge::{Purge, SCOPES_MAX, Scope};
+    use site::{Site, SiteMap, SiteSet};
+    use wire::purge_dialects::resolve;
 
     use super::*;
 

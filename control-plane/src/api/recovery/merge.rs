@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::wire::{Trust, Zone};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tracing::info;
+use wire::{Trust, Zone};
 
 use super::{PREDECESSOR_KEY, conflict, discard_copies, sources::Skipped};
 use crate::{

@@ -6,14 +6,12 @@ use std::{
 };
 
 use axum::http::StatusCode;
-use cluster::{
-    crypto::sealed,
-    membership::node::NodeId,
-    wire::{COPIES, COPIES_BYTES_MAX},
-};
+use crypto::sealed;
 use futures_util::{StreamExt as _, stream};
+use membership::node::NodeId;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep, timeout};
+use wire::{COPIES, COPIES_BYTES_MAX};
 
 use super::{PREDECESSOR_KEY, conflict};
 use crate::{

@@ -8,9 +8,9 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::site::Site;
 use serde_json::{Map, Value};
 use settings::text;
+use site::Site;
 
 use super::author;
 use crate::{

@@ -1,8 +1,8 @@
 //! A compact list that scales to thousands of sites: names, hosts, and who changed them when. Pure.
 
-use cluster::site::switches::Switches;
 use schemars::JsonSchema;
 use serde::Serialize;
+use site::switches::Switches;
 
 use crate::sites::snapshot::Snapshot;
 

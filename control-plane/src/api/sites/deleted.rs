@@ -86,8 +86,9 @@ fn expired(mut deletions: Vec<Item>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{crypto::secret::ClusterSecret, site::Site};
+    use crypto::secret::ClusterSecret;
     use runtime::clock::Clock;
+    use site::Site;
 
     use super::*;
     use crate::sites::{Members, Precondition, SiteEdit, SitesParts};

@@ -10,19 +10,16 @@ use axum::{
     extract::State,
     http::{HeaderMap, HeaderName, Method, StatusCode},
 };
-use cluster::{
-    membership::node::NodeId,
-    site::{Site, access::lifted_protections},
-    timeouts,
-    wire::{
-        DRAFT_BYTES_MAX, EdgePreview, Effect, PREVIEW, Preview, Severity, SiteChangeResponse,
-        SiteDraft,
-    },
-};
+use membership::node::NodeId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use site::{Site, access::lifted_protections};
 use tracing::info;
+use wire::{
+    DRAFT_BYTES_MAX, EdgePreview, Effect, PREVIEW, Preview, Severity, SiteChangeResponse,
+    SiteDraft, timeouts,
+};
 
 use super::{REQUEST_BYTES_MAX, body::parse_sites, cluster_members};
 use crate::{

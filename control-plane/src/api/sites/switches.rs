@@ -10,27 +10,23 @@ use axum::{
     extract::State,
     http::{HeaderMap, Method, StatusCode},
 };
-use cluster::{
-    object::key::Key,
-    site::switches::{Maintenance, Switches},
-    wire::SITES,
-};
+use object::key::Key;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use settings::quantity::Span;
+use site::switches::{Maintenance, Switches};
 use tokio::time::timeout;
 use tracing::warn;
+use wire::SITES;
 
-use super::{
-    CHANGE_TIMEOUT, REQUEST_BYTES_MAX, author, cluster_members, purge_all, wait_for_edges,
-};
+use super::{REQUEST_BYTES_MAX, author, cluster_members, purge_all, wait_for_edges};
 use crate::{
     access::rights::{Caller, Permission},
     api::{
         ApiError, App,
         error::truncated,
         extract::{JsonBody, PathName},
-        route::{Route, labelled},
+        route::{Route, SITES_TIMEOUT, labelled},
     },
     sites::{Members, SiteRejection},
 };
@@ -70,7 +66,7 @@ pub(in crate::api) fn routes() -> Vec<Route> {
             start_maintenance,
             Permission::Admin,
         )
-        .timeout(CHANGE_TIMEOUT)
+        .timeout(SITES_TIMEOUT)
         .id("startMaintenance")
         .summary("Makes edges respond with 503, except to the listed networks.")
         .takes::<Maintenance>(REQUEST_BYTES_MAX)
@@ -82,7 +78,7 @@ pub(in crate::api) fn routes() -> Vec<Route> {
             end_maintenance,
             Permission::Admin,
         )
-        .timeout(CHANGE_TIMEOUT)
+        .timeout(SITES_TIMEOUT)
         .id("endMaintenance")
         .summary("Ends maintenance mode.")
         .returns::<Switches>(200, "The switches of the site.")
@@ -93,7 +89,7 @@ pub(in crate::api) fn routes() -> Vec<Route> {
             start_development,
             Permission::Admin,
         )
-        .timeout(CHANGE_TIMEOUT)
+        .timeout(SITES_TIMEOUT)
         .id("startDevelopment")
         .summary("Makes edges bypass the cache for a while. The site is purged afterwards.")
         .takes::<DevelopRequest>(REQUEST_BYTES_MAX)
@@ -105,7 +101,7 @@ pub(in crate::api) fn routes() -> Vec<Route> {
             end_development,
             Permission::Admin,
         )
-        .timeout(CHANGE_TIMEOUT)
+        .timeout(SITES_TIMEOUT)
         .id("endDevelopment")
         .summary("Purges the site and ends development mode, if it is on.")
         .returns::<Switches>(200, "The switches of the site.")

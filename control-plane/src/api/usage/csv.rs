@@ -1,6 +1,6 @@
 //! Usage as a table in CSV (RFC 4180), for spreadsheets.
 
-use cluster::wire::{Figures, Part, Period, UsageResponse};
+use wire::{Figures, Part, Period, UsageResponse};
 
 use super::Listing;
 use crate::usage::{

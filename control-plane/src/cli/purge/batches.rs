@@ -1,7 +1,8 @@
 //! Splits the URLs of a command into purges that the API accepts. No I/O.
 
-use cluster::{purge::SCOPES_MAX, wire::PurgeRequest};
+use purge::SCOPES_MAX;
 use settings::pattern::{host_of, quote_for_error};
+use wire::PurgeRequest;
 
 /// Maximum size of the URLs in one purge. Percent-encoding can triple it, and the log stores at most 1 MiB per purge.
 const BATCH_BYTES_MAX: usize = 256 << 10;

@@ -7,8 +7,8 @@ use std::{
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use cluster::site::{SITES_MAX, Site};
 use serde_json::Value;
+use site::{SITES_MAX, Site};
 
 use crate::{
     api::sites::body::unwrap_site,

@@ -4,13 +4,11 @@ use std::collections::HashMap;
 
 use axum::routing::get;
 use bytes::Bytes;
-use cluster::{
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    link::{LinksParts, PlainLinks},
-};
+use crypto::{identity::NodeKey, secret::ClusterSecret};
 use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::client::conn::http2;
+use link::{LinksParts, PlainLinks};
 use runtime::net::{Net as _, SystemNet};
 
 use super::*;

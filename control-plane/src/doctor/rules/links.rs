@@ -5,11 +5,9 @@ use std::{
     net::SocketAddr,
 };
 
-use cluster::{
-    link::TrustError,
-    membership::node::Role,
-    wire::{LinkKind, RefusedLink},
-};
+use link::TrustError;
+use membership::node::Role;
+use wire::{LinkKind, RefusedLink};
 
 use super::Finding;
 use crate::doctor::{

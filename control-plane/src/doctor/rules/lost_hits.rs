@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::wire::{CredentialName, LostHits};
+use wire::{CredentialName, LostHits};
 
 use super::Finding;
 use crate::doctor::{Facts, Severity, format::list};

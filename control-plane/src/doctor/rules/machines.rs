@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cluster::wire::Outage;
+use wire::Outage;
 
 use super::Finding;
 use crate::doctor::{
@@ -168,7 +168,8 @@ pub(super) fn store(facts: &Facts) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{membership::node::Role, wire::EdgeHealth};
+    use membership::node::Role;
+    use wire::EdgeHealth;
 
     use super::{
         super::tests::{healthy, run_rule},

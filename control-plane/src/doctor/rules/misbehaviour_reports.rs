@@ -60,7 +60,7 @@ pub(super) fn false_reports(facts: &Facts) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::QuarantinedNode;
+    use wire::QuarantinedNode;
 
     use super::{
         super::tests::{healthy, run_rule},

@@ -1,6 +1,6 @@
 //! Rules about steering: the delegated zone, and whether edges have names to which visitors can be redirected. No I/O.
 
-use cluster::membership::node::Role;
+use membership::node::Role;
 
 use super::Finding;
 use crate::{
@@ -74,7 +74,7 @@ pub(super) fn steering(facts: &Facts) -> Vec<Finding> {
 mod tests {
     use std::sync::Arc;
 
-    use cluster::site::Site;
+    use site::Site;
 
     use super::{
         super::tests::{healthy, run_rule},

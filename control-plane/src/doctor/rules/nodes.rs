@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    membership::node::{NodeId, Phase, Role},
-    wire::NodeStatus,
-};
+use membership::node::{NodeId, Phase, Role};
+use wire::NodeStatus;
 
 use super::Finding;
 use crate::doctor::{
@@ -357,10 +355,8 @@ fn numbers(version: &str) -> Vec<u64> {
 mod tests {
     use std::sync::Arc;
 
-    use cluster::{
-        site::Site,
-        wire::{ClockSkew, EdgeHealth, SameId, StoreId},
-    };
+    use site::Site;
+    use wire::{ClockSkew, EdgeHealth, SameId, StoreId};
 
     use super::{
         super::tests::{healthy, run_rule},

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{Regression, SiteAction, SiteVersion, Spread, Traffic},
-};
+use membership::node::NodeId;
+use wire::{Regression, SiteAction, SiteVersion, Spread, Traffic};
 
 use super::Finding;
 use crate::doctor::{
@@ -354,10 +352,8 @@ pub(super) fn change_before(
 mod tests {
     use std::sync::Arc;
 
-    use cluster::{
-        site::Site,
-        wire::{SiteHistory, UrlTag, VisitorTag},
-    };
+    use site::Site;
+    use wire::{SiteHistory, UrlTag, VisitorTag};
 
     use super::{super::tests::healthy, *};
 

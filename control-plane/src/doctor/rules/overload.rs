@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::wire::Overload;
+use wire::Overload;
 
 use super::{Finding, outcomes::error_percent};
 use crate::doctor::{Facts, Severity, format::list};
@@ -93,7 +93,7 @@ fn causes(reports: &[&Overload]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::ShapeShare;
+    use wire::ShapeShare;
 
     use super::*;
 

@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    membership::node::{NodeId, Role},
-    site::{Site, access::Access, origin::Origin},
-    wire::{CertificateKind, CertificateState, CertificateStatus, OriginProblem, origin_id},
-};
+use membership::node::{NodeId, Role};
+use site::{Site, access::Access, origin::Origin};
+use wire::{CertificateKind, CertificateState, CertificateStatus, OriginProblem, origin_id};
 
 use super::{Finding, site_page};
 use crate::doctor::{
@@ -322,7 +320,8 @@ fn certificate(status: &CertificateStatus, now_ms: u64) -> Option<Finding> {
 mod tests {
     use std::sync::Arc;
 
-    use cluster::{site::Site, wire::EdgeHealth};
+    use site::Site;
+    use wire::EdgeHealth;
 
     use super::{
         super::tests::{healthy, run_rule},

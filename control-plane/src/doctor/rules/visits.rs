@@ -5,10 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{
-    membership::node::{NodeId, Role},
-    tls::client::HandshakeFailure,
-};
+use membership::node::{NodeId, Role};
+use tls::client::HandshakeFailure;
 
 use super::Finding;
 use crate::doctor::{
@@ -193,7 +191,7 @@ fn records_hint(facts: &Facts, site: &str) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use cluster::membership::node::NodeInfo;
+    use membership::node::NodeInfo;
 
     use super::{
         super::{run_all, tests::healthy},

@@ -1,19 +1,17 @@
-//! Makes one [visit](cluster::wire::visit): the connection, the TLS handshake, and the request.
+//! Makes one [visit](wire::visit): the connection, the TLS handshake, and the request.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
+use api_client::Connection;
 use axum::http::{HeaderMap, Request, StatusCode, header};
 use bytes::Bytes;
-use cluster::{
-    certificate::names::{AUTO, INTERNAL},
-    http_client::Connection,
-    membership::node::{NodeId, Role},
-    tls::client::{Connector, HandshakeFailure, TrustedCerts},
-    wire::visit::{HEADER, PADDING, PADDING_TEXT, PATH, SAME_CLUSTER, loop_member},
-};
+use certificate::names::{AUTO, INTERNAL};
 use futures_util::future::select_ok;
+use membership::node::{NodeId, Role};
 use runtime::{net::Net, timer::TimeLimit};
+use tls::client::{Connector, HandshakeFailure, TrustedCerts};
 use tokio::time::{Instant, sleep, timeout_at};
+use wire::visit::{HEADER, PADDING, PADDING_TEXT, PATH, SAME_CLUSTER, loop_member};
 
 use super::plan::Visit;
 use crate::doctor::USER_AGENT;

@@ -7,11 +7,9 @@ use std::{
 };
 
 use axum::http::Uri;
-use cluster::{
-    membership::node::{NodeInfo, Role},
-    site::{Site, https::PlainHttp, private_origins::PrivateOrigins},
-};
+use membership::node::{NodeInfo, Role};
 use settings::host::{strip_brackets, without_port};
+use site::{Site, https::PlainHttp, private_origins::PrivateOrigins};
 use steering::health::{Edge, addresses_of, selection::offered};
 
 use crate::doctor::names::is_example;
@@ -225,7 +223,7 @@ fn standard_port(is_https: bool) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::Phase;
+    use membership::node::Phase;
 
     use super::*;
 

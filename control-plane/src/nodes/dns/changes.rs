@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::wire::{Zone, ZoneRecord};
 use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,6 +12,7 @@ use steering::dns::{
     zone_file,
 };
 use tokio::time::Instant;
+use wire::{Zone, ZoneRecord};
 
 use super::{
     delegation::{DnsProblem, problem},

@@ -11,10 +11,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::{Membership, node::NodeId},
-    wire::Trust,
-};
+use membership::{Membership, node::NodeId};
 use runtime::{
     net::Net,
     sync::{locked, publish},
@@ -29,6 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing::{info, warn};
+use wire::Trust;
 
 /// Timeout for one call. A call for a challenge may wait for the DNS service's secondaries.
 const TIMEOUT: Duration = Duration::from_secs(90);

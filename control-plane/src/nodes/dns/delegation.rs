@@ -6,8 +6,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use cluster::{certificate::names::is_public, membership::node::NodeInfo, wire::Zone};
+use certificate::names::is_public;
 use futures_util::future::join_all;
+use membership::node::NodeInfo;
 use runtime::timer::TimeLimit;
 use steering::{
     dns::{
@@ -17,6 +18,7 @@ use steering::{
     health::addresses_of,
 };
 use tokio::time::timeout;
+use wire::Zone;
 
 use super::Dns;
 

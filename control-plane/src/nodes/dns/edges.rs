@@ -1,6 +1,6 @@
 //! Finds the edges that get no visitors, and says why. Pure.
 
-use cluster::membership::node::NodeInfo;
+use membership::node::NodeInfo;
 use steering::health::{
     Edge,
     selection::{Candidate, Obstacle, withheld},

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use cluster::wire::{Zone, acme_challenge_name};
 use futures_util::{StreamExt, stream};
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
@@ -12,6 +11,7 @@ use steering::dns::{
     zone_file,
 };
 use tokio::time::{Instant, timeout_at};
+use wire::{Zone, acme_challenge_name};
 
 use super::delegation::Delegation;
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use api_client::read_body;
 use bytes::Bytes;
-use cluster::{http_client::read_body, membership::node::NodeId};
 use futures_util::{StreamExt as _, stream};
 use hyper::StatusCode;
+use membership::node::NodeId;
 use runtime::timer::TimeLimit;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout, timeout_at};

@@ -1,16 +1,14 @@
 //! Ranks peers for an edge, and edges for a client, by the expected cost of a request in milliseconds
-//! ([`cluster::membership::proximity`]). No I/O.
+//! ([`membership::proximity`]). No I/O.
 
-use cluster::{
-    geo::GeoPoint,
-    membership::{
-        node::{NodeId, NodeInfo},
-        proximity::{NetworkPath, distance_km, load_factor, same_region},
-    },
-    wire::{RankedEdge, RankedPeer},
+use geo::GeoPoint;
+use membership::{
+    node::{NodeId, NodeInfo},
+    proximity::{NetworkPath, distance_km, load_factor, same_region},
 };
 use settings::network::is_private;
 use steering::health::{address_in, selection::remove_unless_all};
+use wire::{RankedEdge, RankedPeer};
 
 /// A node and its location.
 #[derive(Clone, Copy, Debug)]
@@ -106,7 +104,7 @@ fn best_first<T>(mut all: Vec<T>, limit: usize, key: impl Fn(&T) -> (f64, &NodeI
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::{Load, Phase, Role};
+    use membership::node::{Load, Phase, Role};
     use proptest::prelude::*;
 
     use super::*;

@@ -3,13 +3,11 @@
 use std::{net::IpAddr, sync::Arc};
 
 use arc_swap::ArcSwapOption;
-use cluster::{
-    geo::{GeoDb, GeoError, GeoPoint},
-    wire::Place,
-};
+use geo::{GeoDb, GeoError, GeoPoint};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::network::Network;
+use wire::Place;
 
 /// Maximum number of configured networks: every lookup scans all of them.
 pub(crate) const NETWORKS_MAX: usize = 1_000;

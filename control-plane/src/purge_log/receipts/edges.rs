@@ -6,18 +6,16 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::{
-        NODES_MAX,
-        node::{NodeId, Phase},
-        view::DuplicateId,
-    },
-    purge::{Position, is_majority},
-    site::PURGE_LIMIT_DEFAULT,
-    wire::Join,
+use membership::{
+    NODES_MAX,
+    node::{NodeId, Phase},
+    view::DuplicateId,
 };
+use purge::{Position, is_majority};
 use runtime::clock::Moment;
+use site::PURGE_LIMIT_DEFAULT;
 use tokio::time::Instant;
+use wire::Join;
 
 use super::{discovery::Discovery, gossip::Gossip, newcomers::Newcomers};
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::membership::{
+use membership::{
     node::{NodeId, Phase},
     view::DuplicateId,
 };

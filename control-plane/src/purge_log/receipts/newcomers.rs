@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use cluster::{
-    membership::{
-        NODES_MAX,
-        node::{NodeId, Phase},
-    },
-    wire::Join,
+use membership::{
+    NODES_MAX,
+    node::{NodeId, Phase},
 };
 use tokio::time::Instant;
+use wire::Join;
 
 use super::gossip::GossipEdge;
 
@@ -63,7 +61,7 @@ impl Newcomers {
 
 #[cfg(test)]
 mod tests {
-    use cluster::purge::Position;
+    use purge::Position;
 
     use super::*;
 

@@ -1,9 +1,7 @@
 use std::time::UNIX_EPOCH;
 
-use cluster::{
-    membership::{node::Phase, view::DuplicateId},
-    purge::{Purge, Scope},
-};
+use membership::{node::Phase, view::DuplicateId};
+use purge::{Purge, Scope};
 use tokio::time::{advance, sleep};
 
 use super::*;

@@ -6,13 +6,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::node::NodeId,
-    purge::{Position, Record},
-    site::PURGE_LIMIT_DEFAULT,
-    wire::{PurgeReceipt, PurgeState, PurgeStatus, PurgeWait},
-};
+use membership::node::NodeId;
+use purge::{Position, Record};
+use site::PURGE_LIMIT_DEFAULT;
 use tokio::time::Instant;
+use wire::{PurgeReceipt, PurgeState, PurgeStatus, PurgeWait};
 
 use super::{
     CompletedPurge, LATE_AFTER, UNREACHABLE_AFTER, WAIT_MAX,

@@ -110,7 +110,7 @@ fn a_site_that_conflicts_with_others_is_refused() {
         .map(|n| format!("/{n}{}", "x".repeat(1_000)))
         .collect();
     large.rule = (0..90)
-        .map(|n| cluster::site::rules::PathRule {
+        .map(|n| site::rules::PathRule {
             path: format!("/{n}{}", "x".repeat(1_000)),
             object_max: Some(settings::quantity::Bytes(1 << 20)),
             ..Default::default()

@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
+use api_client::{Client, ClientLimits};
 use bytes::Bytes;
-use cluster::http_client::{self, Client, ClientLimits};
 use futures_util::{FutureExt as _, StreamExt as _, future::join_all, stream::FuturesUnordered};
 use hyper::{
     Request, Response, StatusCode,
@@ -523,7 +523,7 @@ impl Gateway {
 }
 
 async fn read_body(member: &str, response: Response<Incoming>) -> Result<Bytes, GatewayError> {
-    let body = http_client::read_body(response.into_body(), RESPONSE_BYTES_MAX).await;
+    let body = api_client::read_body(response.into_body(), RESPONSE_BYTES_MAX).await;
     body.map_err(|error| {
         if error.is_too_long() {
             GatewayError::TooLong

@@ -3,11 +3,13 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use cluster::{crypto::identity::PublicKey, membership::node::NodeId, wire::Trust};
+use crypto::identity::PublicKey;
+use membership::node::NodeId;
 use runtime::clock::utc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
+use wire::Trust;
 
 /// Maximum number of machines per invitation.
 const USES_MAX: u32 = 100;
@@ -270,7 +272,8 @@ pub(crate) fn format_time(unix_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{crypto::identity::NodeKey, wire::RevokedNode};
+    use crypto::identity::NodeKey;
+    use wire::RevokedNode;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Which responses this node compresses, in which coding, and with which headers (RFC 9110 §8.4, §12.5.3). Pure.
 
-use cluster::site::compression::{Coding, Compression};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use site::compression::{Coding, Compression};
 
 use super::etag;
 use crate::{

@@ -7,12 +7,10 @@ use std::{
 
 use brotli::enc::BrotliEncoderParams;
 use bytes::Bytes;
-use cluster::{
-    object::manifest::{PieceHash, content_hash_of},
-    site::compression::Coding,
-};
 use flate2::{read::GzDecoder, write::GzEncoder};
+use object::manifest::{PieceHash, content_hash_of};
 use runtime::{sync::locked, worded};
+use site::compression::Coding;
 
 use crate::memory::budget::{self, Budget, Reservation};
 

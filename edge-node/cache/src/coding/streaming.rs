@@ -118,8 +118,8 @@ impl Stream for EncodedStream {
 
 #[cfg(test)]
 mod tests {
-    use cluster::site::compression::Coding;
     use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+    use site::compression::Coding;
 
     use super::{
         super::encoder::{Effort, decode},

@@ -1,8 +1,8 @@
 //! Conditional requests: whether a stored response is sent, or a 304 because the client already has it (RFC 9110 §13,
 //! RFC 9111 §4.3.2). Pure.
 
-use cluster::object::integrity::{CONTENT_DIGEST, REPR_DIGEST};
 use http::{HeaderMap, HeaderName, StatusCode, header};
+use object::integrity::{CONTENT_DIGEST, REPR_DIGEST};
 
 use crate::{
     coding::etag,

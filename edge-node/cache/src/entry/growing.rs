@@ -22,11 +22,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{
+use http::HeaderMap;
+use object::{
     manifest::{PIECE_BYTES, PieceHash, author::Author},
     source_error::SourceError,
 };
-use http::HeaderMap;
 use tokio::{
     sync::{Notify, watch},
     time::{Duration, timeout},

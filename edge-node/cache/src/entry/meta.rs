@@ -6,7 +6,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use cluster::object::manifest::{Manifest, PieceHash, author::Author};
+use object::manifest::{Manifest, PieceHash, author::Author};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -171,8 +171,10 @@ impl Meta {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{crypto::identity::NodeKey, object::key::Key, purge::Position};
+    use crypto::identity::NodeKey;
     use http::{HeaderMap, StatusCode};
+    use object::key::Key;
+    use purge::Position;
 
     use super::*;
     use crate::policy::{Rules, tests::map};

@@ -99,7 +99,7 @@ impl fmt::Debug for PackedHeaders {
     }
 }
 
-/// Headers that serialize like those of a [`Manifest`](cluster::object::manifest::Manifest).
+/// Headers that serialize like those of a [`Manifest`](object::manifest::Manifest).
 pub(crate) struct SerializedHeaders<'a>(pub(crate) &'a HeaderMap);
 
 /// A header value that serializes like a sequence of bytes, but in one call.

@@ -1,6 +1,6 @@
 //! The variants of a key, and the request headers that select them.
 
-use cluster::object::key::Key;
+use object::key::Key;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of distinct `Vary` header lists for one key.

@@ -3,14 +3,12 @@
 use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        integrity::{Check, DigestMismatch},
-        manifest::{PIECE_BYTES, PieceHash, author::Author},
-    },
-};
 use http::HeaderMap;
+use membership::node::NodeId;
+use object::{
+    integrity::{Check, DigestMismatch},
+    manifest::{PIECE_BYTES, PieceHash, author::Author},
+};
 use runtime::task::spawn_blocking;
 use tokio::{
     sync::Semaphore,

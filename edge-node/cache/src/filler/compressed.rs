@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use cluster::{
-    membership::node::NodeId, object::manifest::PieceHash, purge::Position,
-    site::compression::Coding,
-};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use membership::node::NodeId;
+use object::manifest::PieceHash;
+use purge::Position;
+use site::compression::Coding;
 
 use crate::{
     entry::{Codings, CompressionResult, Entry, Head},

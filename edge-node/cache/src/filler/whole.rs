@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use cluster::object::{key::Key, manifest::MANIFEST_BYTES_MAX};
+use object::{key::Key, manifest::MANIFEST_BYTES_MAX};
 use tracing::warn;
 
 use super::Filler;

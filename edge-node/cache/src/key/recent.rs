@@ -1,6 +1,6 @@
 //! A bounded table of the most recently written cache keys. No operation scans it. Pure.
 
-use cluster::object::key::{Key, KeyMap};
+use object::key::{Key, KeyMap};
 
 /// A table that keeps the last `KEPT` keys, and at most twice as many.
 #[derive(Debug)]

@@ -112,7 +112,7 @@ pub fn is_version(query: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use cluster::site::Site;
+    use site::Site;
 
     use super::*;
     use crate::policy::tests::map;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::object::manifest::PIECE_BYTES;
+use object::manifest::PIECE_BYTES;
 use runtime::sync::locked;
 use tokio::{sync::oneshot, time::timeout};
 

@@ -3,11 +3,9 @@
 //! Such a body is an object whose key includes its version. It has none of any visitor's headers and never changes, so it
 //! is fetched, shared and sliced like a public file.
 
-use cluster::{
-    object::{integrity::CONTENT_DIGEST, key::Key},
-    purge::TAG_HEADERS,
-};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use object::{integrity::CONTENT_DIGEST, key::Key};
+use purge::TAG_HEADERS;
 
 use super::{Rules, headers, version::Version};
 

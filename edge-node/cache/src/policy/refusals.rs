@@ -5,13 +5,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::{
-    membership::node::NodeId,
-    object::{integrity::DigestMismatch, key::Key},
-    wire::{CredentialName, Remedy},
-};
 use http::{HeaderMap, HeaderName, StatusCode, header};
+use membership::node::NodeId;
+use object::{integrity::DigestMismatch, key::Key};
 use settings::quantity::Bytes;
+use wire::{CredentialName, Remedy};
 
 use super::{Rules, UnstorableReason, rules::CDN_CACHE_CONTROL, targeted::GoverningDirectives};
 use crate::{key::recent::RecentMap, locked, vary::VARY_HEADERS_MAX};

@@ -11,7 +11,7 @@ use super::{
 };
 
 /// How long a stale response may be served instead of an error, if neither the origin nor the site sets a window.
-pub(super) const STALE_IF_ERROR_DEFAULT: Duration = cluster::site::STALE_IF_ERROR_DEFAULT.0;
+pub(super) const STALE_IF_ERROR_DEFAULT: Duration = site::STALE_IF_ERROR_DEFAULT.0;
 
 /// The decision whether a stored response may be served for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

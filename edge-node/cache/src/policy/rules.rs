@@ -3,8 +3,8 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use cluster::site::compression::Compression;
 use http::{HeaderName, StatusCode};
+use site::compression::Compression;
 
 use super::version::Version;
 

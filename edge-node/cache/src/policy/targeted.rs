@@ -1,5 +1,5 @@
 //! Which of a response's cache directives apply: those of a targeted header (RFC 9213) if there is one, otherwise
-//! `Cache-Control`. The only file in this crate that uses sfv; [`cluster::object::integrity`] does too.
+//! `Cache-Control`. The only file in this crate that uses sfv; [`object::integrity`] does too.
 
 use http::{HeaderName, header};
 use sfv::{BareItem, Dictionary, ListEntry, Parser};

@@ -1,7 +1,7 @@
 //! The version of a body, as the headers of the whole response or of any range identify it.
 
-use cluster::object::key::Key;
 use http::{HeaderMap, HeaderValue, header};
+use object::key::Key;
 
 use super::{part::Part, validator::EntityTag};
 

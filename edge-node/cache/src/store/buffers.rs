@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use cluster::object::manifest::PIECE_BYTES;
+use object::manifest::PIECE_BYTES;
 
 /// The smallest buffer, and how many sizes there are, each twice the one before: none is more than half empty, so a
 /// slow client holds at most twice the memory that it needs.

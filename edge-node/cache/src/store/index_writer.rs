@@ -177,7 +177,7 @@ impl IndexWriter {
 
 #[cfg(test)]
 mod tests {
-    use cluster::object::key::Key;
+    use object::key::Key;
 
     use super::{super::segment::Kind, *};
 

@@ -21,7 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{key::Key, manifest::PIECE_BYTES};
+use object::{key::Key, manifest::PIECE_BYTES};
 use runtime::sync::locked;
 use rustix::io::{ReadWriteFlags, preadv2};
 

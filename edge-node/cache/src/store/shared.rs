@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::key::Key;
+use object::key::Key;
 use runtime::process::directory::LockedDir;
 use tokio::sync::watch;
 

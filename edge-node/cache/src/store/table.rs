@@ -13,10 +13,11 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use cluster::object::key::{Key, KeyHashes};
-pub(super) use runtime::sync::locked;
+use object::key::{Key, KeyHashes};
 
 use super::segment::{Entry, Kind};
+
+pub(super) use runtime::sync::locked;
 
 /// Shards of the table: enough that no lookup waits long for a walk over one of them (1/64 of a
 /// million objects is 0.1 ms).

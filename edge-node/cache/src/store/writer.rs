@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::key::Key;
+use object::key::Key;
 use runtime::{conditions::Condition, log_limit::LogLimit, process::directory::LockedDir};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},

@@ -11,11 +11,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{
+use futures_util::{Stream, StreamExt, TryStreamExt as _, stream};
+use object::{
     key::Key,
     manifest::{PIECE_BYTES, PieceHash},
 };
-use futures_util::{Stream, StreamExt, TryStreamExt as _, stream};
 
 use super::Cache;
 use crate::{

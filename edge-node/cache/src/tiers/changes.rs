@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use cluster::object::key::{Key, KeyMap};
+use object::key::{Key, KeyMap};
 use runtime::sync::locked;
 
 use crate::dirty_marker::{CHANGES_FILE, DirtyMarker};

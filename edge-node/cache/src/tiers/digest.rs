@@ -10,12 +10,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use cluster::{
-    membership::node::DigestVersion,
-    object::{
-        digest::Holdings,
-        key::{Key, KeyMap},
-    },
+use membership::node::DigestVersion;
+use object::{
+    digest::Holdings,
+    key::{Key, KeyMap},
 };
 
 use crate::{entry::Head, locked, policy::Freshness};

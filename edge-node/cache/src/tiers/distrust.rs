@@ -19,10 +19,8 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use cluster::{
-    membership::node::NodeId,
-    object::{key::Key, manifest::author::Author},
-};
+use membership::node::NodeId;
+use object::{key::Key, manifest::author::Author};
 use runtime::sync::locked;
 use tokio::runtime::Handle;
 
@@ -291,8 +289,9 @@ impl Cache {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-    use cluster::{crypto::identity::NodeKey, purge::Position};
+    use crypto::identity::NodeKey;
     use http::{HeaderMap, StatusCode};
+    use purge::Position;
 
     use super::*;
     use crate::policy::{Freshness, Rules};

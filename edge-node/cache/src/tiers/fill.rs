@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use cluster::object::key::Key;
+use object::key::Key;
 use runtime::request_error::{Kind, ServeError};
 use tokio::{sync::watch, time::Instant};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::object::key::Key;
+use object::key::Key;
 use tokio::time::Instant;
 
 use crate::key::recent::RecentMap;

@@ -10,7 +10,7 @@
 use std::{convert::identity, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use cluster::object::{key::Key, manifest::PieceHash};
+use object::{key::Key, manifest::PieceHash};
 use tracing::warn;
 
 use super::{Cache, CacheState};

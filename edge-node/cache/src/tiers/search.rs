@@ -4,8 +4,8 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use cluster::object::key::Key;
 use http::{HeaderMap, HeaderName};
+use object::key::Key;
 use tracing::warn;
 
 use super::{Cache, CacheState};

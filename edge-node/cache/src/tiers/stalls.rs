@@ -3,10 +3,11 @@
 
 use std::{pin::pin, time::Duration};
 
-use cluster::{object::key::Key, timeouts};
 use futures_util::FutureExt as _;
+use object::key::Key;
 use runtime::timer::timeout_excluding_stalls;
 use tokio::time::Instant;
+use wire::timeouts;
 
 use super::{Cache, CacheState};
 use crate::{entry::Body, locked, memory::Item};

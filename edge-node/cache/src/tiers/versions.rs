@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::object::key::Key;
 use http::{HeaderMap, header};
+use object::key::Key;
 
 use super::Cache;
 use crate::{

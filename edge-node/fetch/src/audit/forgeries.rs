@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::object::key::Key;
+use object::key::Key;
 use runtime::sync::locked;
 
 /// Maximum number of remembered forgeries. The oldest are dropped first.

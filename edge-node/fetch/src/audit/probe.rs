@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cache::policy::{self, part::Extent};
-use cluster::object::{
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use http_body_util::BodyExt as _;
+use object::{
     audit::OriginResponse,
     manifest::{PIECE_BYTES, PieceHash, content_hash},
 };
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
-use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 use upstream::{
     http_client,
@@ -211,7 +211,7 @@ impl PieceHasher {
 
 #[cfg(test)]
 mod tests {
-    use cluster::object::manifest::content_hash_of;
+    use object::manifest::content_hash_of;
 
     use super::*;
 

@@ -3,23 +3,21 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use state::{Services, metrics::Shed};
-
 use cache::{
     Filler,
     memory::transfers::{Transfer, TransferKind, TransferMemory, Transfers, UPSTREAM_BYTES},
     policy::credentials::has_file_type,
 };
-use cluster::membership::node::NodeId;
 use http::{HeaderMap, Method, Response};
 use http_body::Body as _;
+use membership::node::NodeId;
+use metrics::Shed;
 use runtime::{
     clients,
     conditions::Condition,
     log_limit::LogLimit,
     request_error::{Kind, ServeError},
 };
-
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
@@ -33,7 +31,7 @@ use upstream::{
     },
 };
 
-use crate::request::SiteRequest;
+use crate::{request::SiteRequest, services::Services};
 
 /// How long a shutdown waits for fills after all clients are served. Committing a complete body takes far less time,
 /// and an incomplete one is not worth waiting for.

@@ -9,10 +9,10 @@ use std::{
 };
 
 use cache::entry::Head;
-use cluster::membership::node::NodeId;
+use membership::node::NodeId;
+use metrics::Metrics;
 use runtime::sync::locked;
 use settings::quantity::Share;
-use state::metrics::Metrics;
 use tokio::sync::Notify;
 use upstream::peers::PeerObject;
 

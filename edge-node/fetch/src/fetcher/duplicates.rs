@@ -3,17 +3,17 @@
 use std::{collections::VecDeque, sync::Mutex};
 
 use cache::{Filler, entry::Head};
-use cluster::{
-    membership::node::NodeId,
-    object::{key::Key, manifest::PIECE_BYTES},
-};
 use http::Method;
+use membership::node::NodeId;
+use object::{key::Key, manifest::PIECE_BYTES};
+use rule_engine::forward;
 use runtime::sync::locked;
-use sites::forward;
-use state::Services;
 use upstream::Upstream;
 
-use crate::request::{SiteRequest, pieces::is_swarm_sized};
+use crate::{
+    request::{SiteRequest, pieces::is_swarm_sized},
+    services::Services,
+};
 
 /// Maximum round trip to a neighbour.
 const NEIGHBOUR_MS_MAX: f64 = 5.0;

@@ -8,14 +8,12 @@ use cache::{
     tiers::distrust::Distrust,
     vary,
 };
-use cluster::{
-    object::manifest::Manifest,
-    purge::{Position, PurgeEffect},
-    site::rules::Shield,
-};
 use http::{HeaderMap, HeaderValue, header};
+use object::manifest::Manifest;
+use purge::{Position, PurgeEffect};
+use rule_engine::forward;
 use runtime::timer::TimeLimit;
-use sites::forward;
+use site::rules::Shield;
 use tracing::debug;
 use upstream::{
     http_client::OnInterim,
@@ -75,7 +73,7 @@ impl SiteRequest {
     /// A shield gives up slightly earlier and reports the reason.
     pub(crate) fn shield_timeout(&self) -> Duration {
         let queue = self.site().origin_queue_timeout;
-        let queue = queue.unwrap_or(cluster::site::ORIGIN_QUEUE_TIMEOUT_DEFAULT);
+        let queue = queue.unwrap_or(site::ORIGIN_QUEUE_TIMEOUT_DEFAULT);
         // A request may wait for its turn, or for a busy origin's handshake, as long as for the response.
         TimeLimit(queue.0).get()
             + TimeLimit(self.origin_site().connect_timeout.0).get()
@@ -217,15 +215,13 @@ mod tests {
         entry::{Body, Entry, Provenance},
         policy::{Freshness, Rules},
     };
-    use cluster::{
-        crypto::identity::{NodeKey, PublicKey},
-        membership::node::NodeId,
-        object::{
-            key::Key,
-            manifest::author::{Author, KeyStatus},
-        },
-    };
+    use crypto::identity::{NodeKey, PublicKey};
     use http::{HeaderName, HeaderValue, StatusCode};
+    use membership::node::NodeId;
+    use object::{
+        key::Key,
+        manifest::author::{Author, KeyStatus},
+    };
     use proptest::prelude::*;
 
     use super::*;

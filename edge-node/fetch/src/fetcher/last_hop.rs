@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use cache::policy::{self, credentials::has_file_type, headers::FALLBACK, part};
-use cluster::site::{normal_host, redirects::RequestUrl};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use hyper::ext::ReasonPhrase;
-use sites::{
+use rule_engine::{
     forward,
     rules::{
         CompiledSite, PAGE_TAG,
@@ -14,6 +13,7 @@ use sites::{
         selection::Selection,
     },
 };
+use site::{normal_host, redirects::RequestUrl};
 use upstream::{
     http_client::{self, Body},
     origin::{Followed, OriginBody, OriginError, Origins, SiteOrigins, queue::OriginSlot},

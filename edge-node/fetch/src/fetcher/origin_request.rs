@@ -7,28 +7,30 @@ use cache::{
     entry::Entry,
     policy::{self, credentials::names_static_file},
 };
-use cluster::{membership::node::NodeId, object::key::Key, wire::VisitorTag};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use runtime::{
-    clients,
-    request_error::{Kind, ServeError},
-};
-use sites::{
+use membership::node::NodeId;
+use object::key::Key;
+use rule_engine::{
     forward::{self, Hop},
     plan::Action,
     rules::{own_names::VisitedUrl, selection::Selection, webdav},
 };
-use state::Moment;
+use runtime::{
+    clients,
+    request_error::{Kind, ServeError},
+};
 use upstream::{
     http_client::{self, Fault, OnInterim},
     origin::{OriginBody, OriginError, overload::Applicant, queue::OriginSlot},
     shield::pass::{PassOutcome, Relay, SiteObject},
 };
+use wire::VisitorTag;
 
 use super::{Fetcher, last_hop};
 use crate::{
     media::marks,
     request::{SiteRequest, player::is_blocking_reload},
+    services::Moment,
 };
 
 /// The origin's response to a request of this node.

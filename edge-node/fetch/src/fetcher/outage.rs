@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::site::origin::Origin;
 use runtime::{
     request_error::{Kind, ServeError},
     sync::locked,
 };
+use site::origin::Origin;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use upstream::{http_client::Fault, origin::OriginError};
@@ -210,7 +210,7 @@ mod tests {
             outages.unreachable("a", &[]).is_none() && outages.begin_attempt("a", &[]).is_none()
         );
         outages.failed("a", &[], &timeout(Fault::ConnectTimeout));
-        let other = cluster::site::Site::new("a", &[], &["http://other"]);
+        let other = site::Site::new("a", &[], &["http://other"]);
         assert!(outages.unreachable(&other.name, &other.origins).is_none());
         assert!(
             outages.unreachable("a", &[]).unwrap().1 && outages.unreachable("b", &[]).is_none()

@@ -3,7 +3,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use cluster::object::key::Key;
+use object::key::Key;
 use quick_cache::unsync::Cache;
 use runtime::sync::locked;
 use tokio::time::Instant;

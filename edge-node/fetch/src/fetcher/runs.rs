@@ -12,10 +12,10 @@ use std::{
 
 use bytes::Bytes;
 use cache::{FillWaiter, Filler, memory::transfers::TransferMemory};
-use cluster::object::key::Key;
 use futures_util::stream;
 use http_body::Frame;
 use http_body_util::BodyExt as _;
+use object::key::Key;
 use runtime::sync::locked;
 use tokio::{
     sync::{Notify, mpsc, oneshot},

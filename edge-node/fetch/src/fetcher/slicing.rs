@@ -7,8 +7,8 @@ use cache::{
     key,
     policy::{validator, version::whole_length},
 };
-use cluster::object::key::Key;
 use http::header;
+use object::key::Key;
 
 use super::Fetcher;
 use crate::request::{

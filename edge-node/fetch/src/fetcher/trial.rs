@@ -4,8 +4,8 @@
 use std::net::Ipv4Addr;
 
 use http::{HeaderMap, Method, Response};
+use rule_engine::{Sites, public_endpoints::SchemeDecision};
 use serve::visitor::Visitor;
-use sites::{Sites, public_endpoints::SchemeDecision};
 use upstream::{
     http_client,
     origin::{OriginBody, OriginError, Origins},

@@ -1,4 +1,4 @@
-//! Verifies a body from another node against its digest headers (RFC 9530, [`cluster::object::integrity`]) and its
+//! Verifies a body from another node against its digest headers (RFC 9530, [`object::integrity`]) and its
 //! author's signature.
 //!
 //! A body that does not match its digest is not the origin's object: the edge that fetched it either forged it or
@@ -12,13 +12,11 @@ use cache::{
     policy::refusals::CacheRefusal,
     update_check,
 };
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        integrity::{Check, DigestMismatch},
-        manifest::{Manifest, author::Author},
-        source_error::SourceError,
-    },
+use membership::node::NodeId;
+use object::{
+    integrity::{Check, DigestMismatch},
+    manifest::{Manifest, author::Author},
+    source_error::SourceError,
 };
 use tracing::warn;
 use upstream::{Events as _, http_client::Fault, peers::PeerError};

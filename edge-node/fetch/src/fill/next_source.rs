@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::object::manifest::PIECE_BYTES;
+use object::manifest::PIECE_BYTES;
 use upstream::shield::route::{Level, ShieldTarget};
 
 /// Number of rounds in which the holders and the origin are tried for the rest of a body.

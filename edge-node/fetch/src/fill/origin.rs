@@ -14,9 +14,8 @@ use cache::{
 };
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
+use rule_engine::forward;
 use runtime::request_error::{Kind, ServeError};
-use sites::forward;
-use state::Moment;
 use tokio::{sync::watch, time::timeout_at};
 use upstream::{
     http_client,
@@ -32,6 +31,7 @@ use super::{
 use crate::{
     fetcher::origin_request::{Path, UpstreamResponse},
     media::marks,
+    services::Moment,
 };
 
 impl Fill {

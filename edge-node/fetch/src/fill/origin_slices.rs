@@ -12,10 +12,9 @@ use cache::{
     memory::transfers::{Transfer, TransferKind, TransferMemory, UPSTREAM_BYTES},
     policy::{self, CacheControl, part::Part, validator},
 };
-use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
 use http::{HeaderMap, Method, Response, StatusCode, header};
+use object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
 use runtime::request_error::ServeError;
-use state::Moment;
 use upstream::{origin::OriginBody, shield::protocol::Slice};
 
 use super::Fill;
@@ -28,6 +27,7 @@ use crate::{
         pieces,
         slice::{self, bytes_of},
     },
+    services::Moment,
 };
 
 /// The number of pieces ahead in which a run looks for its end.

@@ -7,7 +7,8 @@
 use std::ops::Range;
 
 use cache::{entry::Head, sharing::Admitted};
-use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
+use membership::node::NodeId;
+use object::manifest::witnesses::is_witnessed;
 use upstream::peers::{PeerObject, selection::Candidate};
 
 use super::Fill;

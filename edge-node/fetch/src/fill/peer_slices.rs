@@ -12,11 +12,9 @@ use cache::{
     memory::budget::Share,
     policy::validator,
 };
-use cluster::{
-    membership::node::NodeId,
-    object::manifest::{PIECE_BYTES, PieceHash},
-};
 use http::{StatusCode, header};
+use membership::node::NodeId;
+use object::manifest::{PIECE_BYTES, PieceHash};
 use runtime::{request_error::ServeError, sync::locked};
 use tokio::sync::oneshot;
 use upstream::peers::{

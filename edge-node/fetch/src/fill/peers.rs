@@ -9,12 +9,12 @@ use cache::{
     entry::{self, Head, Provenance},
     sharing::{self, Admitted, Occasion},
 };
-use cluster::{
-    membership::node::NodeId, object::integrity::Check, purge::Position, site::rules::Shield,
-    timeouts,
-};
 use http::Method;
+use membership::node::NodeId;
+use object::integrity::Check;
+use purge::Position;
 use runtime::request_error::{Kind, ServeError};
+use site::rules::Shield;
 use tokio::time::timeout;
 use tracing::debug;
 use upstream::{
@@ -29,6 +29,7 @@ use upstream::{
         route::Level,
     },
 };
+use wire::timeouts;
 
 use super::{
     End, Fill,

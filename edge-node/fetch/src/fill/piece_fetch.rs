@@ -8,12 +8,12 @@ use cache::{
     deliver::range,
     entry::{self, growing::BodyError},
 };
-use cluster::object::{
+use http::{StatusCode, header};
+use http_body_util::BodyExt as _;
+use object::{
     manifest::{Manifest, PIECE_BYTES},
     source_error::SourceError,
 };
-use http::{StatusCode, header};
-use http_body_util::BodyExt as _;
 use tokio::time::sleep;
 use tracing::info;
 use upstream::{

@@ -4,7 +4,7 @@
 use std::{mem, sync::Arc};
 
 use bytes::Bytes;
-use cluster::object::manifest::{Manifest, PieceHash};
+use object::manifest::{Manifest, PieceHash};
 use upstream::peers::PeerError;
 
 /// A verifier for the pieces of one manifest, which may come from several sources in turn.
@@ -81,10 +81,8 @@ impl PieceVerifier {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        object::manifest::{PIECE_BYTES, piece_hashes},
-        purge::Position,
-    };
+    use object::manifest::{PIECE_BYTES, piece_hashes};
+    use purge::Position;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 //! Afterwards one peer is probed in the background; if it has the old version, its digest soon loses trust.
 
 use cache::entry::{self, Entry};
-use cluster::purge::PurgeEffect;
 use http::HeaderMap;
+use purge::PurgeEffect;
 use tracing::debug;
 use upstream::{peers::digest_accuracy::FalseClaim, shield::protocol};
 

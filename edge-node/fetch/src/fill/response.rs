@@ -7,9 +7,9 @@ use cache::{
     sharing::{self, Admitted},
     vary::{self, Vary},
 };
-use cluster::{membership::node::NodeId, object::integrity::CONTENT_DIGEST};
 use http::{HeaderMap, StatusCode, header};
-use state::Moment;
+use membership::node::NodeId;
+use object::integrity::CONTENT_DIGEST;
 use tracing::debug;
 use upstream::{origin::is_event_stream, shield::protocol::ConditionsSent};
 
@@ -21,6 +21,7 @@ use super::{
 use crate::{
     fetcher::origin_request::UpstreamResponse,
     request::{RANGE_AHEAD_MAX, SiteRequest, slice},
+    services::Moment,
 };
 
 impl Fill {

@@ -11,12 +11,10 @@ use cache::{
     BodyWriter,
     entry::{self, Provenance, growing::BodyError},
 };
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        manifest::{Manifest, author::Author},
-        source_error::SourceError,
-    },
+use membership::node::NodeId;
+use object::{
+    manifest::{Manifest, author::Author},
+    source_error::SourceError,
 };
 use tokio::time::sleep;
 use tracing::info;
@@ -28,6 +26,7 @@ use upstream::{
     },
 };
 
+pub(crate) use self::source::{BodySource, StopReason};
 use super::{
     next_source::{NextSource, RemainingSources},
     piece_verifier::PieceVerifier,
@@ -35,7 +34,6 @@ use super::{
 };
 use crate::{fetcher::Fetcher, request::SiteRequest};
 
-pub(crate) use self::source::{BodySource, StopReason};
 /// The shield level at which the only holder of an object is asked to forward it. At this level, the holder fetches any
 /// pieces that it has lost from the origin, never from a shield.
 pub(crate) const RESUME_LEVEL: Level = Level::ClusterNext;

@@ -9,15 +9,12 @@ use cache::{
     policy::{CacheControl, checked},
     sharing::{self, Admitted},
 };
-use cluster::{
-    object::manifest::{Manifest, piece_hashes},
-    purge::Position,
-    site::rules::Shield,
-};
 use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use object::manifest::{Manifest, piece_hashes};
+use purge::Position;
 use runtime::request_error::{Kind, ServeError};
-use state::Moment;
+use site::rules::Shield;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 use upstream::{
@@ -40,6 +37,7 @@ use super::{
 use crate::{
     fetcher::{from_nodes::headers_with_age, origin_request::origin_error},
     request::pieces::is_swarm_sized,
+    services::Moment,
 };
 
 /// How long a request to a shield outlives its clients, who may only be reloading.

@@ -9,11 +9,12 @@ use cache::{
     memory::transfers::{Transfer, TransferKind, UPSTREAM_BYTES},
     sharing::Admitted,
 };
-use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
 use futures_util::{Stream, StreamExt as _, stream};
 use http::{StatusCode, header};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyStream;
+use membership::node::NodeId;
+use object::manifest::PIECE_BYTES;
 use tokio::time::timeout;
 use tracing::debug;
 use upstream::{
@@ -304,7 +305,7 @@ fn may_skip_slices(head: &Head) -> bool {
     can_resume(head)
         && head.status == StatusCode::OK
         && head.length.is_some_and(|length| length > RANGE_AHEAD_MAX)
-        && cluster::object::integrity::Check::of(&head.headers).is_none()
+        && object::integrity::Check::of(&head.headers).is_none()
 }
 
 /// Returns the whole body, if it arrives at once. Otherwise `start` has the frames that were read.

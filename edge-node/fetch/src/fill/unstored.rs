@@ -13,11 +13,10 @@ use cache::{
         version::Version,
     },
 };
-use cluster::object::{integrity::Check, manifest::PIECE_BYTES};
 use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Response, StatusCode, header};
 use http_body::Frame;
-use state::Moment;
+use object::{integrity::Check, manifest::PIECE_BYTES};
 use upstream::{
     origin::{OriginBody, is_event_stream},
     shield::route::ShieldTarget,
@@ -27,6 +26,7 @@ use super::{End, Fill, Step, response::StoreDecision, running_fill::Own};
 use crate::{
     fetcher::origin_request::{StorableRange, UpstreamResponse},
     request::SiteRequest,
+    services::Moment,
 };
 
 /// The conclusion about a URL that can be drawn from a response that is not stored.

@@ -4,8 +4,8 @@ use cache::{
     entry::{content_length, growing::BodyError},
     policy::{checked, validator::EntityTag},
 };
-use cluster::object::source_error::SourceError;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use object::source_error::SourceError;
 
 /// Headers that identify a version that has only weak validators.
 const IDENTIFYING: [HeaderName; 4] = [

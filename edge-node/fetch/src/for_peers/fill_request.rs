@@ -8,8 +8,8 @@ use futures_util::TryStreamExt as _;
 use http::{Method, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Limited};
+use rule_engine::forward;
 use runtime::request_error::{Kind, ServeError};
-use sites::forward;
 use upstream::{
     http_client,
     origin::OriginBody,

@@ -8,14 +8,12 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use cache::{FillOutcome, FillRole, Lookup, entry::Entry};
-use cluster::{
-    membership::node::NodeId,
-    purge::{Position, PurgeEffect},
-};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use http::StatusCode;
+use membership::node::NodeId;
+use pages::DEPTH_MAX;
+use purge::{Position, PurgeEffect};
 use runtime::timer::TimeLimit;
-use state::pages::DEPTH_MAX;
 use tokio::{sync::mpsc, time::sleep};
 use upstream::{
     http_client::OnInterim,

@@ -12,8 +12,8 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper_util::rt::TokioIo;
+use rule_engine::rules::selection::Selection;
 use runtime::request_error::RETRY_AFTER;
-use sites::rules::selection::Selection;
 use tokio::sync::{mpsc, oneshot};
 use upstream::{
     http_client::{self, Body, OnInterim, header_case},
@@ -31,7 +31,7 @@ use crate::{
         admission::{WhenFull, relayed},
         last_hop,
     },
-    server_timing,
+    request::server_timing,
 };
 
 /// The body of the response to the requesting node.

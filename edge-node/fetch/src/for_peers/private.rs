@@ -1,10 +1,10 @@
 //! Sends a response that is not stored to the one node that forwarded its request.
 
-use cluster::object::source_error::SourceError;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::Response;
 use http_body::Body as _;
 use http_body_util::BodyStream;
+use object::source_error::SourceError;
 use upstream::{
     origin::OriginBody,
     shield::protocol::{BLOCK_BYTES, Frame, ResponseHead},

@@ -18,21 +18,17 @@ use cache::{
     policy,
     tiers::body_reader::BodyStream,
 };
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{Manifest, PIECE_BYTES, author::Author},
-    },
-    purge::Position,
-    site::rules::Shield,
-    timeouts,
-};
 use futures_util::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, Uri, Version, header};
+use membership::node::NodeId;
+use object::{
+    key::Key,
+    manifest::{Manifest, PIECE_BYTES, author::Author},
+};
+use purge::Position;
+use rule_engine::{forward, public_endpoints::SchemeDecision};
 use serve::visitor::Visitor;
-use sites::{forward, public_endpoints::SchemeDecision};
-use state::{Services, metrics};
+use site::rules::Shield;
 use tokio::{sync::mpsc, time::timeout};
 use upstream::{
     peers::Peers,
@@ -43,6 +39,7 @@ use upstream::{
     },
     transfer::swarm::PieceReport,
 };
+use wire::timeouts;
 
 use super::{
     fill_request::{NodeRequest, refusal_of},
@@ -58,9 +55,10 @@ use crate::{
     fill::version::strong_etag,
     lookup::{Found, delivery::DeliveryInfo},
     request::{
-        Caller, PreviousHop, RequestHead, Requester, SiteRequest, pieces, takedown::TakedownCheck,
+        Caller, PreviousHop, RequestHead, Requester, SiteRequest, pieces, server_timing,
+        takedown::TakedownCheck,
     },
-    server_timing,
+    services::Services,
 };
 
 /// A fill request from another node to this node as the shield of a key.

@@ -18,13 +18,9 @@ use cache::entry::{
     Entry,
     growing::{BodyError, Follower},
 };
-use cluster::{
-    membership::node::{FAST_UPLINK, NodeId},
-    object::manifest::PIECE_BYTES,
-    timeouts,
-};
+use membership::node::{FAST_UPLINK, NodeId};
+use object::manifest::PIECE_BYTES;
 use runtime::sync::locked;
-use state::Services;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},
@@ -33,10 +29,12 @@ use upstream::{
     shield::protocol::{BLOCK_BYTES, Frame, PieceAt, SwarmStart},
     transfer::{WINDOW_MAX, WINDOW_MIN, swarm::PieceReport},
 };
+use wire::timeouts;
 
 pub use self::body::SwarmBody;
 use self::tracker::{NODES_MAX, SEED, Tracker, Transfer};
 use super::frame_sender::{FrameSender, RequesterGone};
+use crate::services::Services;
 
 /// How often late transfers are looked for while nothing else happens.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -4,13 +4,16 @@
 use std::{iter, sync::Arc};
 
 use cache::{key, policy::media::MediaFile};
-use cluster::{membership::node::NodeId, object::key::Key, purge::Scope, timeouts};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode};
+use membership::node::NodeId;
+use object::key::Key;
+use purge::Scope;
+use rule_engine::forward;
 use serve::visitor::Scheme;
-use sites::forward;
 use tokio::{sync::OwnedSemaphorePermit, task::JoinHandle, time::timeout};
 use tracing::debug;
+use wire::timeouts;
 
 use super::{Invalidation, declared, targets};
 use crate::request::SiteRequest;

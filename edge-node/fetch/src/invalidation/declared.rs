@@ -10,20 +10,17 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    purge::{SCOPES_MAX, Scope},
-    timeouts,
-    wire::{PurgeRequest, PurgeWait},
-};
 use http::{HeaderMap, Uri};
+use purge::{SCOPES_MAX, Scope};
+use rule_engine::rules::CompiledSite;
 use runtime::{conditions::Condition, sync::locked};
-use sites::rules::CompiledSite;
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
 };
 use tracing::warn;
 use upstream::control_plane::{retry_after, submit_purge::SubmitPurgeError};
+use wire::{PurgeRequest, PurgeWait, timeouts};
 
 use super::Invalidation;
 use crate::request::SiteRequest;

@@ -3,10 +3,10 @@
 
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
-use cluster::purge::Scope;
 use http::{HeaderMap, Method, StatusCode, header};
+use purge::Scope;
+use rule_engine::rules::PAGE_TAG;
 use runtime::{sync::locked, token_bucket::TokenBucket};
-use sites::rules::PAGE_TAG;
 use tokio::time::{Instant, sleep};
 
 use super::Invalidation;

@@ -6,12 +6,14 @@ use cache::{
     Filler, key,
     policy::{UnstorableReason, Withdrawal, withdrawal},
 };
-use cluster::membership::node::NodeId;
 use http::{Method, StatusCode, header};
-use state::Moment;
+use membership::node::NodeId;
 
 use super::Invalidation;
-use crate::request::{SiteRequest, miss::Miss};
+use crate::{
+    request::{SiteRequest, miss::Miss},
+    services::Moment,
+};
 
 impl Invalidation {
     /// Removes the stored response that `filler` would have replaced, had the new one not been unstorable for `reason`. If

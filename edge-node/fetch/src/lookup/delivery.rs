@@ -8,7 +8,6 @@ use cache::{
 };
 use http::{HeaderMap, StatusCode};
 use runtime::request_error::ServeError;
-use state::metrics;
 
 use crate::request::SiteRequest;
 

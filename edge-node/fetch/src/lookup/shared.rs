@@ -2,9 +2,9 @@
 //! file that a player will need. Unlike a visitor, such a request gets no stale object while the origin works.
 
 use cache::{FillRole, Lookup, deliver::cache_status::Fwd, entry::Entry};
+use metrics::RequestOutcome;
+use rule_engine::forward;
 use runtime::request_error::ServeError;
-use sites::forward;
-use state::metrics::RequestOutcome;
 use upstream::shield::route::may_join;
 
 use super::{Found, ROUNDS_MAX, Search, delivery::DeliveryInfo};

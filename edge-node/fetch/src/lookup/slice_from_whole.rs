@@ -7,10 +7,10 @@ use cache::{
     entry::{Body, Entry},
     policy::validator,
 };
-use cluster::object::manifest::PIECE_BYTES;
 use futures_util::TryStreamExt as _;
 use http::StatusCode;
-use state::metrics::RequestOutcome;
+use metrics::RequestOutcome;
+use object::manifest::PIECE_BYTES;
 use tokio::time::{Duration, timeout};
 
 use super::{Search, delivery::DeliveryInfo};

@@ -9,11 +9,12 @@ use cache::{
     policy::{self, Basis, CacheControl, credentials},
     sharing::{Decision, PassReason},
 };
-use cluster::{object::manifest::PIECE_BYTES, timeouts};
 use http::{HeaderMap, StatusCode, header};
+use object::manifest::PIECE_BYTES;
 use runtime::request_error::{Kind, ServeError};
 use tokio::time::{timeout, timeout_at};
 use upstream::origin::OriginError;
+use wire::timeouts;
 
 use super::{Found, Search, delivery::DeliveryInfo};
 use crate::{

@@ -3,9 +3,9 @@
 use std::{io::Read as _, time::Duration};
 
 use cache::{Cache, coding::encoder::decoder, entry::Entry};
-use cluster::site::compression::Coding;
 use futures_util::StreamExt as _;
 use http::{HeaderMap, header};
+use site::compression::Coding;
 use tokio::time::timeout;
 
 /// The content coding of a body, if it has one.

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use cluster::object::manifest::PIECE_BYTES;
+use object::manifest::PIECE_BYTES;
 
 /// How much of the file's start is read.
 pub(crate) const START_BYTES: usize = 1 << 10;

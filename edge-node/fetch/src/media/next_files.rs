@@ -7,8 +7,8 @@ use cache::{
     entry::{Body, Entry, Provenance},
     policy::{media::MediaFile, part::Part},
 };
-use cluster::object::manifest::PIECE_BYTES;
 use http::StatusCode;
+use object::manifest::PIECE_BYTES;
 use upstream::shield::page_files::{FileKind, PageFile};
 
 use super::{

@@ -8,7 +8,7 @@ mod tests;
 use std::{ops::Range, time::Duration};
 
 use http::Uri;
-use state::pages::is_plain;
+use pages::is_plain;
 use upstream::shield::page_files::path_fingerprint;
 
 use crate::invalidation::targets::resolve;

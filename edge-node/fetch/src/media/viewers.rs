@@ -5,8 +5,8 @@
 
 use std::{collections::VecDeque, sync::Mutex};
 
-use cluster::object::key::Key;
 use http::Uri;
+use object::key::Key;
 use quick_cache::unsync::Cache;
 use runtime::sync::locked;
 use upstream::shield::page_files::{FileKind, Needs, PageFile};

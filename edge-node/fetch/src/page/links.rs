@@ -6,8 +6,8 @@
 use cache::{Cache, entry::Entry};
 use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
 use http::{HeaderMap, Uri, header};
+use pages::is_plain;
 use runtime::{task::spawn_blocking, timer::TimeLimit};
-use state::pages::is_plain;
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
 use crate::{

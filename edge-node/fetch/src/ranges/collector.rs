@@ -8,9 +8,8 @@ use cache::{
     memory::budget::Reservation,
     policy::{confirmed, part::Part, version::whole_length},
 };
-use cluster::object::manifest::PIECE_BYTES;
 use http::HeaderMap;
-use state::Moment;
+use object::manifest::PIECE_BYTES;
 use upstream::origin::OriginBody;
 
 use super::CONTENT_DIGEST;
@@ -25,6 +24,7 @@ use crate::{
         SiteRequest, pieces,
         slice::{self, bytes_of},
     },
+    services::Moment,
 };
 
 /// A response whose pieces are being stored.

@@ -10,12 +10,12 @@ use cache::{
     entry::{Body, Entry, growing::BodyError},
     tiers::body_reader::{self, BodyReader, BodyStream},
 };
-use cluster::object::{
+use futures_util::{TryStreamExt as _, stream};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use object::{
     key::Key,
     manifest::{Manifest, PIECE_BYTES},
 };
-use futures_util::{TryStreamExt as _, stream};
-use http::{HeaderMap, HeaderName, HeaderValue};
 use serve::visitor::Visitor;
 use tracing::info;
 

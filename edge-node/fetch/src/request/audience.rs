@@ -15,9 +15,10 @@ use cache::{
         media::{Mark, MediaFile},
     },
 };
-use cluster::{object::key::Key, wire::CredentialName};
 use http::{HeaderMap, Response, header};
+use object::key::Key;
 use upstream::origin::OriginBody;
+use wire::CredentialName;
 
 use super::{SiteRequest, miss::Miss, player::is_blocking_reload};
 

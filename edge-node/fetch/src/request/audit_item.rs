@@ -1,12 +1,10 @@
 //! An object that another node sent in response to a request, described for a later audit.
 
 use cache::entry::Head;
-use cluster::{
-    membership::node::NodeId,
-    object::manifest::{Manifest, author::Author},
-    wire::AuditTarget,
-};
+use membership::node::NodeId;
+use object::manifest::{Manifest, author::Author};
 use upstream::peers::{PeerObject, Peers};
+use wire::AuditTarget;
 
 use super::SiteRequest;
 

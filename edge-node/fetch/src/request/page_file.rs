@@ -8,12 +8,13 @@ use cache::{
     policy::media::MediaFile,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use pages::Delivery;
+use rule_engine::{ResolvedSite, rules::access::AccessVerdict};
 use serve::visitor::{Visitor, identity::Identity};
-use sites::{ResolvedSite, rules::access::AccessVerdict};
-use state::{Services, pages::Delivery};
 use upstream::shield::page_files::{FileKind, PageFile};
 
 use super::{Caller, PreviousHop, RequestHead, SiteRequest};
+use crate::services::Services;
 
 /// The request headers that a browser sends with the same value for a page and its files.
 const SAME_HEADERS: [HeaderName; 3] = [

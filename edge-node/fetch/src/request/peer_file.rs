@@ -7,7 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use cache::{entry::Head, memory::budget::Reservation, sharing::Admitted};
-use cluster::{membership::node::NodeId, object::manifest::Manifest};
+use membership::node::NodeId;
+use object::manifest::Manifest;
 use tokio::sync::oneshot;
 
 /// The place for a [`PeerFile`], which the fills of one response share. The first that gets a manifest sets it.

@@ -6,8 +6,8 @@ use cache::{
     deliver::range::{self, Ranges},
     policy::validator::single_value,
 };
-use cluster::object::manifest::PIECE_BYTES;
 use http::{HeaderMap, header};
+use object::manifest::PIECE_BYTES;
 use upstream::peers::FIRST_PIECES;
 
 /// Minimum number of pieces for swarm distribution. Smaller objects are forwarded whole to every node: they finish before

@@ -7,12 +7,12 @@ use cache::{
     key::{self, RELOAD_PREFIX},
     policy::{self, media::MediaFile, validator::single_value},
 };
-use cluster::object::key::Key;
 use http::{HeaderValue, header};
-use sites::forward;
-use state::Services;
+use object::key::Key;
+use rule_engine::forward;
 
 use super::SiteRequest;
+use crate::services::Services;
 
 /// The starts of the request headers that a player sends for one file only.
 const OWN_HEADERS: [&str; 3] = ["cache-control", "cmcd-", "pragma"];

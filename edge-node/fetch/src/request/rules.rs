@@ -1,19 +1,19 @@
-//! Builds a request from its [plan](sites::plan), and gives later steps what the rules need.
+//! Builds a request from its [plan](rule_engine::plan), and gives later steps what the rules need.
 
 use std::sync::OnceLock;
 
 use cache::{key, policy};
-use cluster::site::redirects::RequestUrl;
 use http::HeaderMap;
-use serve::visitor::{Scheme, identity::Identity};
-use sites::{
+use rule_engine::{
     ResolvedSite, Sites, forward,
     plan::{Arrival, request::Sender},
     rules::headers::Variables,
 };
-use state::Services;
+use serve::visitor::{Scheme, identity::Identity};
+use site::redirects::RequestUrl;
 
 use super::{Caller, Client, ObjectName, RequestHead, Requester, SiteRequest, ValidityFacts};
+use crate::services::Services;
 
 impl SiteRequest {
     /// Builds the request from `head`, applying the rules of the `selected` site.

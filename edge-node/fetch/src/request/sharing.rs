@@ -7,9 +7,9 @@ use cache::{
     sharing::{self, Admitted, Decision, Occasion, Permit, Recipient, Renewal},
 };
 use http::{HeaderMap, StatusCode};
-use state::Services;
 
 use super::SiteRequest;
+use crate::services::Services;
 
 impl SiteRequest {
     /// Returns the freshness of the origin's response to this request, or the reason why it may not be stored.

@@ -13,12 +13,12 @@ use cache::{
         part::{Extent, Part},
     },
 };
-use cluster::object::{integrity::CONTENT_DIGEST, key::Key};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
-use state::Services;
+use object::{integrity::CONTENT_DIGEST, key::Key};
 use upstream::shield::protocol::Slice;
 
 use super::{SiteRequest, pieces};
+use crate::services::Services;
 
 /// Maximum number of slices fetched ahead of the client, equal to the pieces in a peer's first response. A
 /// long-distance transfer thus moves 4 MiB per round trip, and a client that disconnects wastes no more than that.

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use cache::entry::{Body, Entry};
-use cluster::object::manifest::{Manifest, PIECE_BYTES, PieceHash, content_hash};
 use http::{HeaderMap, Uri};
+use object::manifest::{Manifest, PIECE_BYTES, PieceHash, content_hash};
+use rule_engine::rules::{CompiledSite, access::AccessVerdict};
 use runtime::request_error::{Kind, ServeError};
-use sites::rules::{CompiledSite, access::AccessVerdict};
-use state::Services;
 use tracing::{debug, info};
 use upstream::shield::protocol;
 
 use super::SiteRequest;
+use crate::services::Services;
 
 /// The check that blocks denied and taken-down content.
 pub struct TakedownCheck(pub(crate) Arc<Services>);

@@ -1,16 +1,13 @@
 //! Purge checks on the request path: whether a cached response is still valid, and whether this node may serve from
 //! its cache at all.
 
-use cache::{
-    Cache, PurgeCheck, Validity,
-    entry::Entry,
-    key::{self},
-    tiers::changes::Doubts,
-};
-use cluster::{object::key::Key, purge::PurgeEffect, timeouts};
+use cache::{Cache, PurgeCheck, Validity, entry::Entry, key, tiers::changes::Doubts};
 use http::{HeaderMap, HeaderValue, header};
-use sites::rules::CompiledSite;
-use state::purges::{PurgeSubject, Purges};
+use object::key::Key;
+use purge::PurgeEffect;
+use purge_state::{PurgeSubject, Purges};
+use rule_engine::rules::CompiledSite;
+use wire::timeouts;
 
 use super::SiteRequest;
 

@@ -7,12 +7,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::tls::quic::QuicTls;
 use h3::error::Code;
 use quinn::{
     ConnectionError, EndpointConfig, IdleTimeout, ServerConfig, TokioRuntime, TransportConfig,
     congestion::BbrConfig, crypto::rustls::QuicServerConfig,
 };
+use tls::quic::QuicTls;
 use tokio::time::sleep;
 use tracing::warn;
 

@@ -2,12 +2,12 @@
 
 use std::{io, net::IpAddr, sync::Arc};
 
-use cluster::tls::{
+use http::Version;
+use runtime::{log_limit::LogLimit, request_error::Kind};
+use tls::{
     accept::{AcceptError, Acceptor},
     stream::SessionInfo,
 };
-use http::Version;
-use runtime::{log_limit::LogLimit, request_error::Kind};
 use tracing::{debug, warn};
 use tunnel::Tunnels;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::header;
-use sites::{plan::Action, public_endpoints::SchemeDecision, rules::access::AccessVerdict};
+use rule_engine::{plan::Action, public_endpoints::SchemeDecision, rules::access::AccessVerdict};
 use upstream::origin::SiteOrigins;
 
 use super::{KeyedRequest, Reasons};

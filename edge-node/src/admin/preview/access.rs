@@ -2,14 +2,14 @@
 
 use std::{collections::HashSet, net::IpAddr};
 
-use cluster::site::{
+use rule_engine::{public_endpoints::SchemeDecision, rules::navigation::accepts_html};
+use serve::visitor::Scheme;
+use settings::host::authority;
+use site::{
     access::{Access, Action},
     https::{AUTO, INTERNAL},
     normal_host,
 };
-use serve::visitor::Scheme;
-use settings::host::authority;
-use sites::{public_endpoints::SchemeDecision, rules::navigation::accepts_html};
 
 use super::{
     change::{Change, Finding, Versions},

@@ -8,7 +8,7 @@ use cache::{
     policy::credentials::{self, is_credential},
 };
 use http::{HeaderMap, StatusCode, header};
-use state::metrics::RequestOutcome;
+use metrics::RequestOutcome;
 
 use super::change::{Change, Finding};
 use crate::admin::replay::{Exchange, Handling};

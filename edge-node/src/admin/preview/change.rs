@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use cluster::wire::{EdgePreview, Effect, Example, Preview, Severity};
-use sites::{Sites, public_endpoints::PublicEndpoints, rules::access::AccessRule};
+use rule_engine::{Sites, public_endpoints::PublicEndpoints, rules::access::AccessRule};
+use wire::{EdgePreview, Effect, Example, Preview, Severity};
 
 use crate::{
     admin::replay::{Exchange, Handling},

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::wire::Severity;
+use wire::Severity;
 
 use super::{
     access, caching,

@@ -2,8 +2,8 @@
 
 use cache::policy::{CacheControl, credentials::is_credential};
 use http::{HeaderMap, HeaderName, header};
-use sites::rules::headers::Variables;
-use state::metrics::RequestOutcome;
+use metrics::RequestOutcome;
+use rule_engine::rules::headers::Variables;
 
 use super::change::{Change, Finding};
 use crate::admin::replay::{Exchange, Handling, header_text, media_type};

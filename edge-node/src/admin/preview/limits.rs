@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use cluster::site::{
+use runtime::clients::client;
+use site::{
     ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, Site,
     access::{Count, Per},
     privacy::ClientAddress,
 };
-use runtime::clients::client;
 
 use super::{
     access::refusal,

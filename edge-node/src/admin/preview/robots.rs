@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, net::IpAddr};
 
-use cluster::site::access::{Access, Action};
+use site::access::{Access, Action};
 
 use crate::telemetry::{
     agents::{is_browser, is_robot, is_welcome},

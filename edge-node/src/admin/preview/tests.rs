@@ -1,11 +1,9 @@
 //! Harmful and harmless changes, replayed on the traffic of a small site.
 
-use cluster::{
-    site::{SiteMap, SiteSet, privacy::ClientAddress},
-    wire::{Preview, Severity},
-};
-use sites::public_endpoints::{PublicEndpoints, PublicEndpointsParts};
-use state::metrics::RequestOutcome;
+use metrics::RequestOutcome;
+use rule_engine::public_endpoints::{PublicEndpoints, PublicEndpointsParts};
+use site::{SiteMap, SiteSet, privacy::ClientAddress};
+use wire::{Preview, Severity};
 
 use super::*;
 use crate::telemetry::records::recent::{Sample, Weighted};

@@ -6,10 +6,11 @@ mod visit;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use cluster::{site::Site, wire::NOTHING_TRIED};
 use fetch::Fetcher;
-use sites::Sites;
+use rule_engine::Sites;
+use site::Site;
 use tokio::time::{Instant, timeout_at};
+use wire::NOTHING_TRIED;
 
 pub(super) use self::selection::Trials;
 use self::visit::{Page, Visit, Visitor};

@@ -1,11 +1,11 @@
 //! Access rules that need data which the sample lacks, such as header values. Pure.
 
-use cluster::site::{
+use http::{HeaderName, HeaderValue};
+use site::{
     access::{Access, Action, Addresses},
     headers::{HeaderSetting, HeaderSettings},
     privacy::ClientAddress,
 };
-use http::{HeaderName, HeaderValue};
 
 use super::change::Change;
 use crate::{

@@ -8,23 +8,21 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, bail};
-use cluster::{
-    crypto::{
-        invitation::Token,
-        secret::{
-            ClusterSecret, NewSecret, SecretFiles,
-            local::{SECRET_FILE, write},
-        },
+use crypto::{
+    invitation::Token,
+    secret::{
+        ClusterSecret, NewSecret, SecretFiles,
+        local::{SECRET_FILE, write},
     },
-    membership::node::node_id,
-    wire::JoinSettings,
 };
 use edge_node::{config::ConfigFile, seeds_with_remembered};
+use membership::node::node_id;
 use runtime::process::{
     directory::to_absolute,
     owner::give_to_owner,
     replace::{Readers, replace},
 };
+use wire::JoinSettings;
 
 use super::{Node, template::token_marker};
 use crate::{ENV_PREFIX, variables};

@@ -7,7 +7,8 @@ use std::{
 };
 
 use anyhow::bail;
-use cluster::{membership::outward_address, wire::JoinSettings};
+use membership::outward_address;
+use wire::JoinSettings;
 
 use super::JoinArgs;
 

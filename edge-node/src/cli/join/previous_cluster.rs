@@ -3,10 +3,8 @@
 use std::{fs, io, path::Path};
 
 use anyhow::{Context, bail};
-use cluster::{
-    crypto::secret::{ClusterSecret, local::SECRET_FILE},
-    wire::JoinSettings,
-};
+use crypto::secret::{ClusterSecret, local::SECRET_FILE};
+use edge_node::edge::data_dir::{SEEDS, cluster_paths, copy_paths};
 use runtime::{
     clock::Clock,
     process::{
@@ -14,9 +12,9 @@ use runtime::{
         owner::give_to_owner,
     },
 };
+use wire::JoinSettings;
 
 use super::existing::{addresses, shares_secret};
-use edge_node::edge::data_dir::{SEEDS, cluster_paths, copy_paths};
 
 /// Removes another cluster's state from the data directory `dir`. Otherwise visitors would get responses from the other
 /// cluster's origins, and control planes would count its traffic as their own and start a new purge log, because this

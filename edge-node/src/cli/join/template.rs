@@ -2,9 +2,11 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use cluster::{crypto::invitation::Token, geo::GeoPoint, wire::JoinSettings};
+use crypto::invitation::Token;
 use edge_node::config::CacheSection;
+use geo::GeoPoint;
 use toml::Value;
+use wire::JoinSettings;
 
 use super::{
     Node,
@@ -234,7 +236,7 @@ fn list(texts: Vec<String>) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use cluster::crypto::secret::generate;
+    use crypto::secret::generate;
     use edge_node::config::ConfigFile;
 
     use super::*;

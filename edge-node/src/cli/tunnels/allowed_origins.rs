@@ -2,8 +2,8 @@
 
 use std::{io, path::Path, time::Duration};
 
-use cluster::site::origin::Origin;
 use runtime::task::spawn_blocking;
+use site::origin::Origin;
 use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cluster::crypto::tunnel::TunnelToken;
+use crypto::tunnel::TunnelToken;
 use runtime::{process::json_file, task::spawn_blocking};
 use tokio::sync::watch;
 use tracing::warn;

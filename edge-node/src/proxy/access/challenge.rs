@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use cache::headers::cookie::{CHALLENGE, cookies};
-use cluster::site::privacy::ClientAddress;
 use http::{HeaderMap, HeaderValue, header};
+use site::privacy::ClientAddress;
 
 /// How long a solved challenge is valid, in seconds.
 const VALID_S: u64 = 7 * 24 * 60 * 60;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use fetch::SiteRequest;
 use http::Response;
+use rule_engine::rules::access::AccessRefusal;
 use runtime::request_error::ServeError;
-use sites::rules::access::AccessRefusal;
 
 /// The reason why a request is refused. It is the cause of the visitor's error, whose response it shapes.
 #[derive(Debug, thiserror::Error)]

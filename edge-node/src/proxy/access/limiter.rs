@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::site::access::Rate;
+use site::access::Rate;
 use tokio::time::Instant;
 
 /// Number of buckets. The table takes 16 MiB from its first use, and holds a million counters with few evictions.

@@ -9,9 +9,9 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use cluster::site::htpasswd;
 use http::HeaderValue;
 use runtime::{sync::locked, task::spawn_blocking};
+use site::htpasswd;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::limiter::Counter;

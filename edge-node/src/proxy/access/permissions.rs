@@ -3,10 +3,10 @@
 use std::sync::{Arc, Weak};
 
 use cache::{headers::cookie::cookies, key::KeyRules, policy::credentials::is_credential};
-use cluster::site::access::{Access, Remember, Scope};
 use http::{HeaderMap, header};
 use quick_cache::{Weighter, sync::Cache};
-use sites::rules::CompiledSite;
+use rule_engine::rules::CompiledSite;
+use site::access::{Access, Remember, Scope};
 use tokio::time::Instant;
 use upstream::origin::ServiceError;
 

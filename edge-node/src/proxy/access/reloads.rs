@@ -8,10 +8,10 @@ use std::{
     sync::Mutex,
 };
 
-use cluster::site::Site;
 use fetch::Navigation;
 use http::{HeaderMap, HeaderValue, Uri, header, uri::PathAndQuery};
 use runtime::{clients::client, sync::locked};
+use site::Site;
 
 use super::{CheckedRequest, cross_site};
 

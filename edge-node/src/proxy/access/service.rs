@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use cache::policy;
-use cluster::site::access::Access;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
 };
+use rule_engine::{forward, rules::navigation::accepts_html};
 use serve::visitor::Visitor;
 use settings::path::octet;
-use sites::{forward, rules::navigation::accepts_html};
+use site::access::Access;
 use upstream::http_client::Fault;
 
 /// Minimum size of an HTML response that is taken for a page, and not for a status message.

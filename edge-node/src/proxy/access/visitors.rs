@@ -10,13 +10,14 @@ use std::{
 };
 
 use cache::headers::cookie::{CHALLENGE, cookies};
-use cluster::{site::Site, wire::VisitorTag};
 use http::HeaderMap;
 use quick_cache::unsync::Cache;
+use rule_engine::rules::access::address_file::is_search_engine;
 use runtime::{clients::client, sync::locked};
 use settings::network::masked;
-use sites::rules::access::address_file::is_search_engine;
+use site::Site;
 use upstream::origin::overload::standing::{Claim, Rank, Standing};
+use wire::VisitorTag;
 
 use super::evidence::{Content, may_be_session};
 

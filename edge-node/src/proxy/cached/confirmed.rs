@@ -7,8 +7,8 @@ use fetch::{Confirmation, Miss, SiteRequest, VisitorSearch};
 use futures_util::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
+use metrics::RequestOutcome;
 use runtime::request_error::{Kind, ServeError};
-use state::metrics::RequestOutcome;
 use upstream::origin::OriginBody;
 
 use crate::proxy::{Proxy, receive::gate::Gate, respond::body::Payload};

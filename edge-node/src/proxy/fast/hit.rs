@@ -18,22 +18,22 @@ use cache::{
     sharing::{self, Occasion, Permit, Recipient},
     tiers::body_reader::BodyReader,
 };
-use cluster::object::key::Key;
 use fetch::{Player, RequestedObject, SiteUrl, ValidityCheck};
 use futures_util::TryStreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use runtime::forwarded::HeaderSource;
-use serve::{
-    fast_path::{self, Chunks},
-    visitor::Visitor,
-};
-use sites::{
+use object::key::Key;
+use pages::Delivery;
+use rule_engine::{
     plan::{Action, Arrival, Plan, RuleInput},
     rules::{
         access::Checks, by_path::PathSettings, headers::Variables, response_edits::controls_caches,
     },
 };
-use state::pages::Delivery;
+use runtime::forwarded::HeaderSource;
+use serve::{
+    fast_path::{self, Chunks},
+    visitor::Visitor,
+};
 use upstream::origin::wants_event_stream;
 
 use super::{FastProxy, host_context::HostContext};

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use cache::Source;
 use http::{Method, StatusCode};
+use metrics::RequestOutcome;
+use rule_engine::forward;
 use serve::{
     Connection,
     connection::{country::Country, protocol::ProtocolVersions},
     visitor::Visitor,
 };
-use sites::forward;
-use state::metrics::RequestOutcome;
 
 use super::{FastProxy, RequestTime, hit::Hit, host_context::HostContext};
 use crate::telemetry::records::{Completion, Draft, Head, Records};

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use cache::key;
-use cluster::object::key::Key;
 use http::HeaderMap;
+use metrics::SiteMetrics;
+use object::key::Key;
+use rule_engine::{Sites, public_endpoints::SchemeDecision, rules::CompiledSite};
 use runtime::forwarded::HeaderSource;
 use serve::visitor::{Scheme, Visitor, VisitorSource};
-use sites::{Sites, public_endpoints::SchemeDecision, rules::CompiledSite};
-use state::metrics::SiteMetrics;
 
 use super::FastProxy;
 use crate::proxy::receive::parse;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use cache::entry::{PreparedHead, TimedHeaders};
 use http::{HeaderMap, HeaderName, Method, Request, Response, Version, header};
+use rule_engine::{forward, public_endpoints::SchemeDecision};
 use serve::{
     Connection,
     fast_path::{HeaderClass, classify_header},
 };
-use sites::{forward, public_endpoints::SchemeDecision};
 
 use super::{
     FastProxy, RequestTime,

@@ -18,16 +18,16 @@ use cache::{
     entry::{Body, CompressionResult, PreparedHead, PreparedScope},
     policy::headers::FALLBACK,
 };
-use cluster::object::integrity::CONTENT_DIGEST;
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
-use runtime::forwarded::HeaderSource;
-use sites::{
+use object::integrity::CONTENT_DIGEST;
+use rule_engine::{
     forward,
     rules::{
         own_names::{self, VisitedUrl},
         response_edits::make_private,
     },
 };
+use runtime::forwarded::HeaderSource;
 
 use super::{FastProxy, hit::Hit, write::write_head};
 

@@ -8,6 +8,7 @@ use std::sync::{
 use bytes::Bytes;
 use cache::{Source, policy::validator};
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
+use rule_engine::{forward, public_endpoints::SchemeDecision, rules::response_edits::add_via};
 use runtime::request_error::{Kind, ServeError};
 use serve::{
     Connection,
@@ -15,7 +16,6 @@ use serve::{
     fast_path::{FastPath, FastResponse, PlainRequest, Session},
     visitor::VisitorSource,
 };
-use sites::{forward, public_endpoints::SchemeDecision, rules::response_edits::add_via};
 
 use super::{
     FastProxy, RequestTime, filter_headers,

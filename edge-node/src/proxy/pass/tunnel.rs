@@ -14,8 +14,8 @@ use fetch::{Miss, MissRules as _, origin_error};
 use http::{HeaderName, Response, StatusCode, Uri, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use metrics::RequestOutcome;
 use runtime::{net::BoxStream, request_error::ServeError};
-use state::metrics::RequestOutcome;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{oneshot, watch},

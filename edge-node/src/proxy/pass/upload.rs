@@ -16,13 +16,13 @@ use fetch::{RequestHead, SiteRequest};
 use http::{HeaderMap, Method, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
+use rule_engine::rules::by_path::PathSettings;
 use runtime::{request_error::Kind, timer::Alarm};
 use serve::{
     body::{RequestBody, expects_continue},
     config::LimitsSection,
     floods::{Flood, Floods},
 };
-use sites::rules::by_path::PathSettings;
 use tokio::time::Instant;
 use upstream::{
     http_client::{self, BoxError, grpc},

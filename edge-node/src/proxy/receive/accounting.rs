@@ -4,8 +4,9 @@
 use std::{net::IpAddr, sync::Arc};
 
 use cache::Source;
-use cluster::tls::stream::SessionInfo;
 use http::{Request, Response, StatusCode, Version, header, uri};
+use metrics::RequestOutcome;
+use rule_engine::Sites;
 use runtime::request_error::{Kind, ServeError};
 use serve::{
     Connection, ConnectionInfo, UnservedRecorder,
@@ -15,8 +16,7 @@ use serve::{
     },
     preamble::{Handshake, HandshakeObserver},
 };
-use sites::Sites;
-use state::metrics::RequestOutcome;
+use tls::stream::SessionInfo;
 use tokio::time::Instant;
 
 use crate::{

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use cache::Source;
-use cluster::certificate::acme::ACME_CHALLENGE_PATH;
+use certificate::acme::ACME_CHALLENGE_PATH;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use state::metrics::RequestOutcome;
+use metrics::RequestOutcome;
 
 use crate::proxy::{
     Proxy,

@@ -3,15 +3,15 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use cluster::site::origin::Origin;
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Method, Response, Version, header};
-use runtime::request_error::Kind;
-use serve::body::RequestBody;
-use sites::{
+use rule_engine::{
     forward,
     rules::access::{AccessRefusal, AccessRule},
 };
+use runtime::request_error::Kind;
+use serve::body::RequestBody;
+use site::origin::Origin;
 use tokio::time::Instant;
 use tracing::debug;
 use upstream::{

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use cache::deliver::cache_status::Fwd;
-use cluster::site::access::Count;
 use fetch::{MissRules, Page, SiteRequest};
 use http::HeaderValue;
 use runtime::request_error::ServeError;
 use serve::body::RequestBody;
+use site::access::Count;
 
 use crate::proxy::{
     Proxy,

@@ -1,10 +1,10 @@
 //! Request validation: the form of the target, a single host (RFC 9112 §3.2), and unambiguous message framing (§6).
 //! Does no I/O.
 
-use cluster::purge_dialects::is_purge_method;
 use http::{HeaderMap, Method, Request, Uri, Version, header};
 use runtime::request_error::{Kind, ServeError};
 use serve::{connection::framing::Flaw, visitor::is_host};
+use wire::purge_dialects::is_purge_method;
 
 /// Returns the request's host, from the target or else from `Host`. It is empty for an HTTP/1.0 request without one.
 ///

@@ -2,8 +2,8 @@
 
 use fetch::SiteRequest;
 use http::{HeaderMap, Method, StatusCode};
+use rule_engine::rules::{origin_plan::redirect_headers, own_names::with_port};
 use runtime::request_error::{Kind, ServeError};
-use sites::rules::{origin_plan::redirect_headers, own_names::with_port};
 
 /// Returns the status and the headers of the redirect.
 pub(super) fn https_redirect(request: &SiteRequest) -> Result<(StatusCode, HeaderMap), ServeError> {

@@ -6,24 +6,24 @@
 use std::net::IpAddr;
 
 use cache::Source;
-use cluster::{
-    purge_dialects::{SiteSelector, TranslateError, is_purge_at_edge, resolve, translate},
-    site::{Site, SiteMap},
-    timeouts,
-    wire::{PurgeRequest, PurgeStatus},
-};
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use metrics::RequestOutcome;
+use rule_engine::Sites;
 use runtime::{
     conditions::Condition,
     request_error::{ERROR_TYPE, Kind, ServeError},
 };
 use serve::{Connection, body::RequestBody, visitor::VisitorSource};
-use sites::Sites;
-use state::metrics::RequestOutcome;
+use site::{Site, SiteMap};
 use tokio::time::{Duration, Instant, sleep, timeout};
 use upstream::control_plane::submit_purge::SubmitPurgeError;
+use wire::{
+    PurgeRequest, PurgeStatus,
+    purge_dialects::{SiteSelector, TranslateError, is_purge_at_edge, resolve, translate},
+    timeouts,
+};
 
 use super::no_site;
 use crate::proxy::{

@@ -6,12 +6,10 @@ use cache::{
     Source,
     deliver::cache_status::{CacheStatus, Handling},
 };
-use cluster::site::{access::Action, normal_host, redirects::Redirect};
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use runtime::request_error::{Kind, ServeError};
-use serve::body::RequestBody;
-use sites::{
+use metrics::RequestOutcome;
+use rule_engine::{
     plan::RuleDecisions,
     rules::{
         access::{AccessVerdict, Checks},
@@ -19,7 +17,9 @@ use sites::{
         origin_plan::redirect_headers,
     },
 };
-use state::metrics::RequestOutcome;
+use runtime::request_error::{Kind, ServeError};
+use serve::body::RequestBody;
+use site::{access::Action, normal_host, redirects::Redirect};
 
 use super::plain_http::https_redirect;
 use crate::proxy::{

@@ -2,8 +2,8 @@
 
 use fetch::{Navigation, SiteRequest};
 use http::{HeaderMap, HeaderValue, Response, header};
+use rule_engine::rules::access::AccessRefusal;
 use runtime::request_error::{Kind, ServeError};
-use sites::rules::access::AccessRefusal;
 use upstream::origin::overload::standing::{Claim, Standing};
 
 use crate::proxy::{

@@ -1,9 +1,9 @@
 //! Detects untrusted proxies in front of sites with address rules. Such a rule sees the proxy's address instead of the
 //! visitor's, so whatever it allows the proxy, it allows every visitor.
 
-use cluster::site::Site;
 use runtime::forwarded::HeaderSource;
 use serve::visitor::VisitorSource;
+use site::Site;
 use tracing::warn;
 
 use crate::proxy::Proxy;

@@ -1,9 +1,9 @@
-//! Responds to the [visits](cluster::wire::visit) of control planes, and to the probes of other edges.
+//! Responds to the [visits](wire::visit) of control planes, and to the probes of other edges.
 
-use cluster::wire::visit::{HEADER, OTHER_CLUSTER, PADDING, PADDING_TEXT, SAME_CLUSTER};
 use http::{HeaderValue, Request, Response, StatusCode};
+use rule_engine::forward;
 use serve::{Connection, body::RequestBody};
-use sites::forward;
+use wire::visit::{HEADER, OTHER_CLUSTER, PADDING, PADDING_TEXT, SAME_CLUSTER};
 
 use crate::proxy::{Proxy, respond::body::Payload};
 

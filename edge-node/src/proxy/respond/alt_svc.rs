@@ -1,5 +1,5 @@
 //! `Alt-Svc` (RFC 7838): responses over HTTPS advertise this node's HTTP/3 listener. It depends on the connection, so
-//! it is added after the site's [edits](sites::rules::response_edits), which remove the origin's.
+//! it is added after the site's [edits](rule_engine::rules::response_edits), which remove the origin's.
 
 use http::{HeaderMap, HeaderValue, Version, header};
 use serve::Connection;

@@ -17,12 +17,12 @@ use cache::{
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
-use cluster::object::manifest::PIECE_BYTES;
 use fetch::{PageReader, transfer_of};
 use futures_util::TryStreamExt as _;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyDataStream;
+use object::manifest::PIECE_BYTES;
 use runtime::request_error::ServeError;
 use serve::ResponseGuard;
 use tracing::debug;

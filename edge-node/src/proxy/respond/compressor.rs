@@ -16,13 +16,13 @@ use cache::{
     filler::compressed,
     key,
 };
-use cluster::{object::manifest::PieceHash, site::compression::Coding};
-use fetch::SiteRequest;
+use fetch::{Services, SiteRequest};
 use futures_util::StreamExt as _;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
+use object::manifest::PieceHash;
 use runtime::task::spawn_blocking;
-use state::Services;
+use site::compression::Coding;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout},

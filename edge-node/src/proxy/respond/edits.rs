@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 use cache::policy::headers::FALLBACK;
-use cluster::site::signed::SignedLink;
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header};
-use runtime::request_error::{Kind, ServeError};
-use sites::{
+use rule_engine::{
     plan::Action,
     rules::{
         access::AccessRefusal, headers::set, navigation::accepts_html, response_edits::make_private,
     },
 };
+use runtime::request_error::{Kind, ServeError};
+use site::signed::SignedLink;
 
 use super::body::Payload;
 use crate::proxy::{

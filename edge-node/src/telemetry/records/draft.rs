@@ -3,16 +3,16 @@
 
 use std::{io::Write as _, net::IpAddr};
 
-use cluster::site::{
-    privacy::Privacy,
-    signed::{value_without_token, without_token},
-};
 use http::{HeaderMap, StatusCode};
 use runtime::forwarded::HeaderSource;
 use serve::{
     TlsVersion,
     connection::protocol::{Protocol, ProtocolVersions},
     visitor::{Scheme, identity::Identity},
+};
+use site::{
+    privacy::Privacy,
+    signed::{value_without_token, without_token},
 };
 
 use super::{Completion, FIELDS, IDENTITIES, MESSAGES, Record, Records};

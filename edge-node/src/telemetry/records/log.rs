@@ -24,9 +24,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use rule_engine::Sites;
 use runtime::sync::locked;
 use settings::quantity::Share;
-use sites::Sites;
 
 pub(crate) use self::{
     destination::{Destination, Rotation},

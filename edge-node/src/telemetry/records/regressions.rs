@@ -14,10 +14,10 @@ use std::{
 };
 
 use cache::{Source, policy::media::MediaFile};
-use cluster::wire::{HEALTH_PROBLEMS_MAX, Regression, UrlTag, VisitorTag};
+use metrics::RequestOutcome;
 use quick_cache::unsync::Cache;
 use settings::host::without_port;
-use state::metrics::RequestOutcome;
+use wire::{HEALTH_PROBLEMS_MAX, Regression, UrlTag, VisitorTag};
 
 use self::series::{Distinct, Failure, MissingFile, Series};
 use super::Record;

@@ -15,16 +15,14 @@ use std::{
     },
 };
 
-use cluster::{
-    site::privacy::ClientAddress,
-    wire::{
-        HEALTH_PROBLEMS_MAX, Regression, SHARES_MAX, Share, SiteSummary, Spread, Traffic, UrlTag,
-        VisitorTag,
-        top_k::{NAME_BYTES_MAX, TopNames},
-    },
-};
+use rule_engine::Sites;
 use runtime::sync::locked;
-use sites::Sites;
+use site::privacy::ClientAddress;
+use wire::{
+    HEALTH_PROBLEMS_MAX, Regression, SHARES_MAX, Share, SiteSummary, Spread, Traffic, UrlTag,
+    VisitorTag,
+    top_k::{NAME_BYTES_MAX, TopNames},
+};
 
 use super::{
     Record,
@@ -351,7 +349,7 @@ mod tests {
     use serve::{connection::protocol::Protocol, visitor::Scheme};
 
     use super::*;
-    use state::metrics::RequestOutcome;
+    use metrics::RequestOutcome;
 
     fn record<'a>(target: &'a str, status: u16, referer: &'a str) -> Record<'a> {
         Record {

@@ -2,11 +2,11 @@
 
 use std::{path::Path, thread::available_parallelism};
 
-use cluster::wire::Machine;
 use runtime::process::{
     directory::Space,
     memory::{cgroup, number, read},
 };
+use wire::Machine;
 
 /// Memory usage above which memory counts as low. The system kills processes when none is left.
 const MEMORY_LOW_PERCENT: u64 = 90;

@@ -6,12 +6,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cluster::{
-    membership::node::NodeId,
-    wire::{SHARES_MAX, Share, SiteSummary, Summaries, SummariesAck, Summary, top_k::TopNames},
-};
+use membership::node::NodeId;
 use runtime::clock::{day_start_ms, utc};
 use serde::{Deserialize, Serialize};
+use wire::{SHARES_MAX, Share, SiteSummary, Summaries, SummariesAck, Summary, top_k::TopNames};
 
 /// Maximum number of site rows per request: 2 MB.
 const ROWS_SENT_MAX: usize = 5_000;
@@ -231,7 +229,7 @@ fn add_shares(shares: &mut Vec<Share>, more: Vec<Share>) {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::{Machine, Traffic};
+    use wire::{Machine, Traffic};
 
     use super::*;
 

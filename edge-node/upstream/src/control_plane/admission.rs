@@ -3,19 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use cluster::{
-    crypto::{
-        identity::NodeKey,
-        invitation::{Exchange, Token, keys, message_to_sign},
-        sealed,
-    },
-    link::auth::Signer,
-    membership::node::NodeId,
-    wire::{ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, JoinSettings},
+use crypto::{
+    identity::NodeKey,
+    invitation::{Exchange, Token, keys, message_to_sign},
+    sealed,
 };
 use http::StatusCode;
+use link::auth::Signer;
+use membership::node::NodeId;
 use runtime::{clock::Clock, net::Net};
 use tokio::time::Instant;
+use wire::{ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, JoinSettings};
 
 use super::{ControlPlanes, ReadLimits, error_message, timeouts};
 use crate::http_client::{KeepAliveLimits, Pool};
@@ -128,14 +126,12 @@ impl ControlPlanes {
 mod tests {
     use std::sync::OnceLock;
 
-    use cluster::{
-        link::auth::{Verifier, document_mac},
-        wire::{CONTROL_PLANES, MAC_HEADER},
-    };
     use http::{Request, Response};
     use http_body_util::{BodyExt as _, Full};
     use hyper::body::Incoming;
+    use link::auth::{Verifier, document_mac};
     use runtime::net::SystemNet;
+    use wire::{CONTROL_PLANES, MAC_HEADER};
 
     use super::*;
     use crate::scripted::{ScriptedServer, serving};

@@ -2,16 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use cluster::{
-    certificate::Certificate,
-    crypto::secret::ClusterSecret,
-    replica::decrypt_certificate,
-    wire::{
-        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES_MAX, CertificatePage, CopyVersion, LastChange,
-        LastChanges, SEALED_CERTIFICATES, SealedCertificate,
-    },
-};
+use certificate::Certificate;
+use crypto::secret::ClusterSecret;
+use replica::decrypt_certificate;
 use tracing::error;
+use wire::{
+    CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES_MAX, CertificatePage, CopyVersion, LastChange,
+    LastChanges, SEALED_CERTIFICATES, SealedCertificate,
+};
 
 use super::{ControlError, ControlPlanes};
 
@@ -19,7 +17,7 @@ use super::{ControlError, ControlPlanes};
 #[derive(Clone, Debug, Default)]
 pub struct CertificateUpdate {
     /// The store that the certificates come from.
-    pub store: cluster::wire::StoreId,
+    pub store: wire::StoreId,
     /// The version of the certificate set after the changes.
     pub version: u64,
     /// The thumbprint of the cluster's ACME account, if it has one.
@@ -27,13 +25,13 @@ pub struct CertificateUpdate {
     /// The tokens of the current HTTP challenges; `None` from an older control plane.
     pub tokens: Option<Vec<String>>,
     /// The zone that is delegated to the edges, if there is one.
-    pub zone: Option<cluster::wire::Zone>,
+    pub zone: Option<wire::Zone>,
     /// New and changed certificates by ID: `auto:HOST`, `internal:HOST`, or the name in a site's `tls`.
     pub changed: Vec<(String, Certificate)>,
     /// The last changes of these certificates, and the deletions.
     pub changes: LastChanges,
     /// The store's internal CA.
-    pub ca: Option<cluster::wire::CaAge>,
+    pub ca: Option<wire::CaAge>,
     /// A certificate that was left out because it is unusable, and the reason.
     pub unusable: Option<String>,
     /// The IDs of all current certificates; `None` until the last page.
@@ -139,7 +137,7 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
 
 #[cfg(test)]
 mod tests {
-    use cluster::certificate::authority::Authority;
+    use certificate::authority::Authority;
     use runtime::clock::Clock;
 
     use super::*;
@@ -156,10 +154,10 @@ mod tests {
             id: id.into(),
             version: 1,
             chain: made.chain().into(),
-            key: cluster::crypto::sealed::seal(secret, context, made.key().as_bytes()),
+            key: crypto::sealed::seal(secret, context, made.key().as_bytes()),
         };
         let page = |through| CertificatePage {
-            store: cluster::wire::StoreId::default(),
+            store: wire::StoreId::default(),
             outdated_through: 0,
             ca: None,
             changes: LastChanges::new(),

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cluster::{
-    membership::node::NodeId,
-    purge::Position,
-    wire::{JOIN, Join, JoinResponse},
-};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::StatusCode;
+use membership::node::NodeId;
+use purge::Position;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
+use wire::{JOIN, Join, JoinResponse};
 
 use super::{ControlPlanes, ReadLimits, error_message, purge_log::PageTimeouts};
 
@@ -108,11 +106,12 @@ mod tests {
         time::Duration,
     };
 
-    use cluster::{link::auth, wire::MAC_HEADER};
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use link::auth;
     use runtime::net::SystemNet;
+    use wire::MAC_HEADER;
 
     use super::*;
     use crate::{

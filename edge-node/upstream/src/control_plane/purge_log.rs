@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use cluster::{
-    purge::{Position, SCOPES_MAX},
-    wire::{HONOURS_AGE_HEADER, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PURGES, PurgePage},
-};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{HeaderName, HeaderValue, StatusCode};
+use purge::{Position, SCOPES_MAX};
 use tokio::time::{Instant, timeout_at};
+use wire::{HONOURS_AGE_HEADER, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PURGES, PurgePage};
 
 use super::{ControlError, ControlPlanes, ReadLimits, error_message};
 use crate::http_client::{self, RequestTimeouts, Reuse};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::wire::{MISBEHAVIOUR_REPORTS, MisbehaviourReport};
 use tokio::time::Instant;
+use wire::{MISBEHAVIOUR_REPORTS, MisbehaviourReport};
 
 use super::{ControlError, ControlPlanes, HEAD_TIMEOUT, ReadLimits, error_message, timeouts};
 

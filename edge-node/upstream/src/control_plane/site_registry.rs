@@ -2,17 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{
-    membership::{node::Role, view::ClusterView},
-    site::{SiteMap, SiteSet, keys::newest_generation},
-    wire::{self, CopyVersion, StoredSiteSet},
-};
+use membership::{node::Role, view::ClusterView};
 use runtime::conditions::Condition;
+use site::{SiteMap, SiteSet, keys::newest_generation};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tracing::{debug, info, warn};
+use wire::{CopyVersion, StoredSiteSet};
 
 use super::{ControlError, ControlPlanes, retry_after};
 
@@ -241,7 +239,7 @@ fn versions(view: &ClusterView) -> impl Iterator<Item = u64> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::node::NodeInfo;
+    use membership::node::NodeInfo;
 
     use super::*;
     use crate::{

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::{
-    object::key::Key,
-    purge::{CAUSE_PARAMETER, NAME_PARAMETER},
-    wire::{PURGES, PurgeRequest, PurgeStatus},
-};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{HeaderMap, StatusCode};
+use object::key::Key;
+use purge::{CAUSE_PARAMETER, NAME_PARAMETER};
 use runtime::timer::TimeLimit;
 use settings::path::encoded;
 use tokio::time::{Instant, sleep};
+use wire::{PURGES, PurgeRequest, PurgeStatus};
 
 use super::{ControlPlanes, ReadLimits, error_message, timeouts};
 use crate::http_client::{self, Reuse};
@@ -134,11 +132,12 @@ impl ControlPlanes {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{membership::node::NodeId, wire::CONTROL_PLANES};
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use membership::node::NodeId;
     use tokio::sync::mpsc;
+    use wire::CONTROL_PLANES;
 
     use super::*;
     use crate::{

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::wire::{SUMMARIES, Summaries, SummariesAck};
 use http::StatusCode;
 use tokio::time::Instant;
+use wire::{SUMMARIES, Summaries, SummariesAck};
 
 use super::{ControlPlanes, HEAD_TIMEOUT, ReadLimits, error_message, timeouts};
 
@@ -60,10 +60,11 @@ impl ControlPlanes {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{link::auth, wire::MAC_HEADER};
     use http::{Request, Response};
     use http_body_util::{BodyExt as _, Full};
     use hyper::body::Incoming;
+    use link::auth;
+    use wire::MAC_HEADER;
 
     use super::*;
     use crate::{

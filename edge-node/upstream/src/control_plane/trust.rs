@@ -1,6 +1,6 @@
 //! Fetches the list of distrusted nodes.
 
-use cluster::wire::{CopyVersion, TRUST, TRUST_BYTES_MAX, Trust};
+use wire::{CopyVersion, TRUST, TRUST_BYTES_MAX, Trust};
 
 use super::{ControlError, ControlPlanes};
 

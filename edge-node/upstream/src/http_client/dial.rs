@@ -11,9 +11,9 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::site::private_origins::PrivateOrigins;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use runtime::net::{BoxStream, Datagrams, DialedStream, Listener, Net};
+use site::private_origins::PrivateOrigins;
 use tokio::time::{Instant, sleep};
 
 use super::resolver::Resolver;

@@ -2,9 +2,9 @@
 
 use std::{error::Error, io};
 
-use cluster::tls::client::HandshakeFailure;
 use runtime::{causes::cause, net::ReadCounter};
 use serde::{Deserialize, Serialize};
+use tls::client::HandshakeFailure;
 use tunnel::{TunnelError, TunnelRefusal};
 
 use super::{Body, dial::DialError};
@@ -55,8 +55,8 @@ pub enum Fault {
     /// The response has conflicting or invalid length headers.
     #[error("sends invalid length headers")]
     Framing,
-    /// The response headers exceed [`HEAD_BYTES_MAX`](cluster::wire::HEAD_BYTES_MAX) or
-    /// [`HEADER_COUNT_MAX`](cluster::wire::HEADER_COUNT_MAX), or a document exceeds its size limit.
+    /// The response headers exceed [`HEAD_BYTES_MAX`](wire::HEAD_BYTES_MAX) or
+    /// [`HEADER_COUNT_MAX`](wire::HEADER_COUNT_MAX), or a document exceeds its size limit.
     #[error("sends headers or a document over the size limit")]
     TooLarge,
     /// The server closed the connection before the response was complete.

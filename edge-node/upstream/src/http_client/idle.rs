@@ -16,8 +16,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::object::key::KeyHashes;
 use http::{HeaderMap, HeaderName, header};
+use object::key::KeyHashes;
 use runtime::timer::TimeLimit;
 use tokio::{
     runtime::Handle,

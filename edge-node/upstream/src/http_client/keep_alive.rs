@@ -33,7 +33,7 @@ pub(crate) struct KeepAliveLimits {
     pub(super) address_ttl: Duration,
     /// Whether spare connections to distant servers are opened.
     pub(super) has_spares: bool,
-    /// The [time without a byte](cluster::timeouts::STALLED_LINK) after which an HTTP/2 connection gets no
+    /// The [time without a byte](wire::timeouts::STALLED_LINK) after which an HTTP/2 connection gets no
     /// requests, and the time after which it is closed.
     pub(crate) stall_timeout: Duration,
     pub(super) silence_max: Duration,

@@ -3,14 +3,15 @@
 use std::{future::poll_fn, net::SocketAddr, sync::Arc, task::Poll, time::Duration};
 
 use async_trait::async_trait;
-use cluster::{link::Links, tls::client::Connector};
 use futures_util::FutureExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use link::Links;
 use runtime::{
     net::{BoxStream, CountingStream, Net, ReadCounter},
     receive_window::WindowBudget,
 };
+use tls::client::Connector;
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::unconstrained,

@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::object::key::KeyHashes;
 use http::Request;
+use object::key::KeyHashes;
 use runtime::receive_window::WINDOW_MIN;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, watch},

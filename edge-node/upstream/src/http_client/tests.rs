@@ -6,10 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use cluster::{
-    certificate::{Certificate, authority::Authority},
-    tls::client::TrustedCerts,
-};
+use certificate::{Certificate, authority::Authority};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use runtime::{clock::Clock, net::SystemNet};
 use rustls::{
@@ -18,6 +15,7 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::WebPkiClientVerifier,
 };
+use tls::client::TrustedCerts;
 
 use super::*;
 

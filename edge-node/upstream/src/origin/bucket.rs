@@ -1,11 +1,11 @@
 //! Requests to origins that are S3-compatible buckets. The query is never sent: `?acl` would show permissions, and
 //! `?response-content-type=` would let a visitor choose the cached headers.
 
-use cluster::site::{
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
+use site::{
     Site,
     origin::{Bucket, Origin},
 };
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{
     Origins,

@@ -10,21 +10,19 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    site::{
-        Site,
-        credentials::{OriginHeader, VALUE_BYTES_MAX, header_value},
-        origin::{Bucket, Signer},
-    },
-    tls::{
-        Identity,
-        client::{ClientCertSource, Connector, TrustedCerts},
-    },
-};
+use crypto::secret::ClusterSecret;
 use http::{HeaderName, HeaderValue, Method, request::Parts};
 use runtime::{clock::Clock, task::spawn_blocking};
 use settings::text;
+use site::{
+    Site,
+    credentials::{OriginHeader, VALUE_BYTES_MAX, header_value},
+    origin::{Bucket, Signer},
+};
+use tls::{
+    Identity,
+    client::{ClientCertSource, Connector, TrustedCerts},
+};
 use tokio::time::Instant;
 
 use crate::{http_client::TlsSettings, locked};

@@ -1,4 +1,4 @@
-//! Responses whose body does not match their digest header (RFC 9530, [`cluster::object::integrity`]). Such a body is
+//! Responses whose body does not match their digest header (RFC 9530, [`object::integrity`]). Such a body is
 //! cut off before its last bytes. The mismatch is logged, and operators can query it.
 
 use std::{
@@ -10,12 +10,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{
+use http::HeaderMap;
+use http_body::Frame;
+use object::{
     integrity::{Check, DigestMismatch},
     key::Key,
 };
-use http::HeaderMap;
-use http_body::Frame;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -5,13 +5,13 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use cluster::{
-    membership::{node::NodeInfo, view::ClusterView},
-    placement,
-    site::{Site, origin::Origin},
-};
+use membership::{node::NodeInfo, view::ClusterView};
+use site::{Site, origin::Origin};
 
-use crate::http_client::{Destination, Pool};
+use crate::{
+    http_client::{Destination, Pool},
+    placement,
+};
 
 /// A site's settings, with an endpoint for each of its origins.
 pub struct SiteOrigins {

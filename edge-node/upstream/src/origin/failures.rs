@@ -13,10 +13,10 @@ use std::{
     time::Duration,
 };
 
-use cluster::wire::{OriginProblem, Spread, UrlTag, VisitorTag};
 use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 use tracing::{info, warn};
+use wire::{OriginProblem, Spread, UrlTag, VisitorTag};
 
 use super::OriginError;
 use crate::{http_client::Fault, locked};

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::site::Site;
 use http::{HeaderValue, Method, Request, header, request::Parts};
 use http_body_util::{BodyExt as _, Full, Limited};
 use runtime::timer::TimeLimit;
+use site::Site;
 use tokio::time::{Instant, timeout};
 
 use super::{Origins, bucket::object_path, selection::HealthCheck};

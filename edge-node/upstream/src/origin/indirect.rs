@@ -8,7 +8,7 @@ use tunnel::{Confirmation, Tunnels, connector::connect_to_path};
 
 /// A way to an origin other than this machine's network.
 pub(super) enum IndirectNet {
-    /// Every connection leads to this [path](cluster::site::origin::Origin::path).
+    /// Every connection leads to this [path](site::origin::Origin::path).
     Path(String),
     /// Every connection is a stream through one of the tunnel's connectors.
     Tunnel {

@@ -1,6 +1,6 @@
 //! Latency to the origins of sites: the time to open a connection, which excludes the origin's own work. All nodes
 //! measure it in the same way, and before the first request, so that they agree early on which nodes are near
-//! ([`cluster::placement::near_origin`]).
+//! ([`crate::placement::near_origin`]).
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -9,13 +9,10 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::node::{ORIGINS_MAX, UNREACHABLE_MS},
-    placement::origin_label,
-    site::{Site, origin::Origin, rules::Shield},
-};
 use futures_util::{StreamExt as _, stream};
+use membership::node::{ORIGINS_MAX, UNREACHABLE_MS};
 use runtime::{net::Net, timer::TimeLimit};
+use site::{Site, origin::Origin, rules::Shield};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::{Instant, timeout},
@@ -23,7 +20,7 @@ use tokio::{
 use tracing::debug;
 
 use super::Origins;
-use crate::{distances::Distances, locked};
+use crate::{distances::Distances, locked, placement::origin_label};
 
 /// Longest time between two latency measurements of a site's origins. With a thousand nodes, an origin sees three
 /// connections a second.

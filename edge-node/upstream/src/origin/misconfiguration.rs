@@ -11,17 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    site::{
-        Site, normal_host,
-        origin::{Origin, WEB_SERVER_RECIPE},
-    },
-    wire::OriginProblem,
-};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Uri, header, request::Parts};
 use runtime::request_error::ERROR_TYPE;
+use site::{
+    Site, normal_host,
+    origin::{Origin, WEB_SERVER_RECIPE},
+};
 use tokio::time::Instant;
 use tracing::warn;
+use wire::OriginProblem;
 
 use crate::locked;
 

@@ -26,14 +26,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    membership::node::NodeId,
-    object::key::Key,
-    site::{Site, origin::Origin},
-};
 use futures_util::future::OptionFuture;
 use http::StatusCode;
+use membership::node::NodeId;
+use object::key::Key;
 use runtime::{net::BoxStream, sync::locked};
+use site::{Site, origin::Origin};
 use tokio::{
     sync::{oneshot, watch},
     time::{Instant, timeout},

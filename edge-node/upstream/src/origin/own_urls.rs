@@ -1,9 +1,9 @@
 //! Request headers with URLs that the origin must recognise as its own. The origins of a site can differ in scheme and
 //! `Host`, so these URLs are completed for each attempt. No I/O.
 
-use cluster::site::origin::Origin;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use settings::host::without_port;
+use site::origin::Origin;
 
 /// Header values with URLs, each split at the points where the origin's scheme and host are inserted. Passed as a
 /// request extension.

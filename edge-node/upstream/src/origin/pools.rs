@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use cluster::site::{Site, origin::Origin, private_origins::PrivateOrigins};
 use runtime::net::Net;
+use site::{Site, origin::Origin, private_origins::PrivateOrigins};
 use tunnel::{Confirmation, Tunnels};
 
 use super::{Origins, indirect::IndirectNet};

@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::site::{Site, origin::Origin};
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     future::{join_all, ready},
@@ -16,6 +15,7 @@ use http::{
 use http_body_util::BodyExt as _;
 use rand::seq::SliceRandom as _;
 use runtime::timer::TimeLimit;
+use site::{Site, origin::Origin};
 use tokio::time::timeout;
 
 use super::{Origins, endpoints::Endpoint, failures::Failures, health_check::USER_AGENT, timeouts};

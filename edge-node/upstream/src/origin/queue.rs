@@ -13,10 +13,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::site::{
-    ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT, Site,
-};
 use runtime::{sync::locked, timer::TimeLimit};
+use site::{ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT, Site};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout},

@@ -6,11 +6,11 @@
 
 use std::slice;
 
-use cluster::site::{Site, origin::Origin};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts,
 };
 use settings::host::matches_any;
+use site::{Site, origin::Origin};
 
 use super::{
     Origins, PoolKey,

@@ -15,19 +15,16 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{
-    placement::origin_label,
-    site::{Site, origin::Origin},
-    wire::OriginProblem,
-};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, StatusCode, header, request::Parts};
 use runtime::timer::TimeLimit;
+use site::{Site, origin::Origin};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
+use wire::OriginProblem;
 
 use super::{Origins, probe::site_host};
-use crate::locked;
+use crate::{locked, placement::origin_label};
 
 /// The suspicion from which an origin is probed: five refusals.
 const SUSPICION_MAX: u32 = 5 * REFUSAL_WEIGHT;

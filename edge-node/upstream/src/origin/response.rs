@@ -8,11 +8,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    object::{integrity::Check, key::Key},
-    site::Site,
-    wire::HEAD_BYTES_MAX,
-};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::{
     HeaderMap, Method, Response, StatusCode,
@@ -23,8 +18,11 @@ use http::{
 };
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use object::{integrity::Check, key::Key};
 use runtime::timer::{Alarm, TimeLimit};
+use site::Site;
 use tokio::time::Instant;
+use wire::HEAD_BYTES_MAX;
 
 use super::{
     OriginError, Origins,

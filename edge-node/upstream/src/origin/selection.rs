@@ -7,17 +7,14 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    object::key::Key,
-    placement,
-    site::{Site, health::HealthRule, origin::Origin},
-};
+use object::key::Key;
 use runtime::conditions::Condition;
 use serde::Serialize;
+use site::{Site, health::HealthRule, origin::Origin};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::locked;
+use crate::{locked, placement};
 
 /// How long an unreachable origin is tried last. Short, so that it is used again soon after it recovers; long
 /// enough that not every request pays for the attempt.

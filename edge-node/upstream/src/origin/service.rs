@@ -4,10 +4,10 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
-use cluster::site::{Site, origin::Origin};
 use http::{HeaderValue, Request, Response, Uri, header::HOST, request::Parts};
 use http_body_util::{BodyExt as _, Full, Limited};
 use runtime::clients;
+use site::{Site, origin::Origin};
 use tokio::time::{Instant, timeout_at};
 
 use super::{

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::site::Site;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header,
     request::Parts,
 };
 use http_body_util::{BodyExt as _, Limited};
 use runtime::timer::TimeLimit;
+use site::Site;
 use tokio::time::{sleep, timeout};
 
 use super::{Origins, timeouts};

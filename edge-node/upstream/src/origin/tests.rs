@@ -6,11 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cluster::{
-    crypto::tunnel::TunnelSecret,
-    site::credentials::OriginHeader,
-    wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX},
-};
+use crypto::tunnel::TunnelSecret;
 use futures_util::FutureExt as _;
 use http::header::CONTENT_LENGTH;
 use http_body::Frame;
@@ -18,11 +14,13 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper_util::rt::TokioIo;
 use runtime::{clock::Clock, net::SystemNet};
 use settings::quantity::Span;
+use site::credentials::OriginHeader;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream},
     sync::mpsc,
 };
+use wire::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 use super::*;
 use crate::scripted::{RecordedEvents, ScriptedServer, pending, read_head};

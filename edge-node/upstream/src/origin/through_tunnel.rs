@@ -1,6 +1,6 @@
 //! Why an origin behind a tunnel cannot be reached.
 
-use cluster::site::origin::Origin;
+use site::origin::Origin;
 
 use super::Origins;
 use crate::http_client::{Fault, SendError};

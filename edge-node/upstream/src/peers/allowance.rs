@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cluster::object::digest::UPDATE_BYTES_MAX;
+use object::digest::UPDATE_BYTES_MAX;
 use runtime::token_bucket::TokenBucket;
 use tokio::time::Instant;
 

@@ -1,4 +1,4 @@
-//! The [authors](cluster::object::manifest::author) of objects that nodes exchange: verifies incoming objects and signs
+//! The [authors](object::manifest::author) of objects that nodes exchange: verifies incoming objects and signs
 //! outgoing ones.
 //!
 //! An object that this node fetched itself is signed when a node first requests it, never for a visitor. The caller
@@ -11,15 +11,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::{
-    crypto::identity::{NodeKey, PublicKey},
-    membership::{node::NodeId, view::ClusterView},
-    object::{
-        key::Key,
-        manifest::{
-            Manifest,
-            author::{Author, KeyStatus, SignatureError},
-        },
+use crypto::identity::{NodeKey, PublicKey};
+use membership::{node::NodeId, view::ClusterView};
+use object::{
+    key::Key,
+    manifest::{
+        Manifest,
+        author::{Author, KeyStatus, SignatureError},
     },
 };
 use tokio::sync::watch;
@@ -242,10 +240,8 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        membership::node::{NodeInfo, Role},
-        purge::Position,
-    };
+    use membership::node::{NodeInfo, Role};
+    use purge::Position;
 
     use super::*;
 

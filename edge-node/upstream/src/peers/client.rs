@@ -2,17 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{
-    link::auth::Signer,
-    membership::node::{NodeId, NodeInfo},
-    object::key::Key,
-    timeouts, wire,
-};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use link::auth::Signer;
+use membership::node::{NodeId, NodeInfo};
+use object::key::Key;
 use runtime::{clock::Clock, net::BoxStream};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+use wire::timeouts;
 
 use super::{PeerError, Peers, headers::is_impersonal, health::Health};
 use crate::http_client::{self, Pool, RequestTimeouts, Reuse, TimedResponse};
@@ -136,8 +134,7 @@ impl Peers {
     /// The peer is unreachable, or has no connector.
     pub async fn open_tunnel(&self, node: &NodeInfo, name: &str) -> Result<BoxStream, PeerError> {
         let path = format!("{}/{name}", wire::TUNNEL);
-        self.upgrade(node, &path, cluster::tls::tunnel::PROTOCOL)
-            .await
+        self.upgrade(node, &path, tls::tunnel::PROTOCOL).await
     }
 
     /// Opens a connection to `node`, and upgrades it to `protocol`.

@@ -6,15 +6,12 @@ pub mod wanted;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use cluster::{
-    membership::{
-        node::{DigestVersion, NodeId, NodeInfo},
-        view::ClusterView,
-    },
-    object::digest::{BadDigest, Digest, UPDATE_BYTES_MAX},
-    timeouts, wire,
-};
 use http::{HeaderMap, StatusCode};
+use membership::{
+    node::{DigestVersion, NodeId, NodeInfo},
+    view::ClusterView,
+};
+use object::digest::{BadDigest, Digest, UPDATE_BYTES_MAX};
 use runtime::process::memory;
 use tokio::{
     sync::watch,
@@ -22,6 +19,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use tracing::{debug, warn};
+use wire::timeouts;
 
 use self::wanted::WantedDigests;
 use super::{
@@ -417,15 +415,13 @@ mod tests {
     use std::sync::Mutex;
 
     use bytes::Bytes;
-    use cluster::{
-        crypto::secret::ClusterSecret,
-        link::auth::{Signer, Verifier},
-        membership::node::Role,
-        object::{digest::Holdings, key::Key},
-    };
+    use crypto::secret::ClusterSecret;
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use link::auth::{Signer, Verifier};
+    use membership::node::Role;
+    use object::{digest::Holdings, key::Key};
     use runtime::{clock::Clock, net::SystemNet};
 
     use super::*;

@@ -2,11 +2,9 @@
 
 use std::{ops::Range, sync::atomic::Ordering};
 
-use cluster::{
-    membership::node::NodeId,
-    object::{key::Key, manifest::PIECE_BYTES},
-};
 use http::HeaderMap;
+use membership::node::NodeId;
+use object::{key::Key, manifest::PIECE_BYTES};
 use tokio::time::Instant;
 
 use super::{

@@ -4,14 +4,15 @@
 
 use std::{pin::pin, time::Duration};
 
-use cluster::{membership::node::NodeId, timeouts, wire};
 use http::HeaderMap;
+use membership::node::NodeId;
 use runtime::timer::timeout_excluding_stalls;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tracing::{info, warn};
+use wire::timeouts;
 
 use super::{
     PeerClient, PeerError, Peers,
@@ -287,16 +288,14 @@ mod tests {
         sync::Arc,
     };
 
-    use cluster::{
-        membership::{
-            node::{NodeInfo, Role},
-            view::ClusterView,
-        },
-        object::key::Key,
-    };
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use membership::{
+        node::{NodeInfo, Role},
+        view::ClusterView,
+    };
+    use object::key::Key;
 
     use super::*;
     use crate::{

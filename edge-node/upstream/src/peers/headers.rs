@@ -3,8 +3,8 @@
 use std::{ops::Range, str::FromStr, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use cluster::object::manifest::PieceHash;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use object::manifest::PieceHash;
 
 /// Request: the site's name.
 pub const SITE_HEADER: &str = "cdn-site";
@@ -19,7 +19,7 @@ pub const PORT_HEADER: &str = "cdn-port";
 pub const TARGET_HEADER: &str = "cdn-target";
 /// Request header: the first and the last piece to send, `A-B`; all when absent.
 pub(super) const PIECES_HEADER: &str = "cdn-pieces";
-/// Request: the requesting node verifies the [author](cluster::object::manifest::author) of an object. Nodes of the
+/// Request: the requesting node verifies the [author](object::manifest::author) of an object. Nodes of the
 /// first preview release do not send this header. Gossip is too slow for this: the node may have just been upgraded.
 pub const AUTHORS_HEADER: &str = "cdn-authors";
 /// Request header: one hash over the hashes of the requested pieces, in hexadecimal. The response then omits the

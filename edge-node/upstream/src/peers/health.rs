@@ -9,9 +9,10 @@ use std::{
     time::Duration,
 };
 
-use cluster::{membership::node::NodeId, timeouts};
+use membership::node::NodeId;
 use serde::Serialize;
 use tokio::time::Instant;
+use wire::timeouts;
 
 use super::{
     digest_accuracy::DigestAccuracy,

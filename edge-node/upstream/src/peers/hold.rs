@@ -10,7 +10,7 @@
 //! - 404 with `cdn-answer: miss`, `stale`, `other` (other variants only) or `taken-down`.
 //! - 429 or 503 when busy.
 //!
-//! A node that already has the manifest adds `cdn-pieces-hash`, the [`run_hash`](cluster::object::manifest::run_hash)
+//! A node that already has the manifest adds `cdn-pieces-hash`, the [`run_hash`](object::manifest::run_hash)
 //! of the wanted pieces. The response then contains only their bytes, whatever the version and age of the peer's
 //! object; or it is a 404 with `cdn-answer: other` if the peer's pieces differ.
 //!
@@ -20,17 +20,15 @@
 use std::{ops::Range, time::Duration};
 
 use bytes::Buf as _;
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{MANIFEST_BYTES_MAX, Manifest, author::Author},
-    },
-    timeouts, wire,
-};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use membership::node::NodeId;
+use object::{
+    key::Key,
+    manifest::{MANIFEST_BYTES_MAX, Manifest, author::Author},
+};
 use runtime::timer::timeout_excluding_stalls;
 use tokio::time::Instant;
+use wire::timeouts;
 
 use super::{
     PeerClient, PeerError,

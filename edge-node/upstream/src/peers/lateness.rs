@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use cluster::timeouts;
+use wire::timeouts;
 
 /// Number of response times kept per peer, and overall: enough for a percentile, few enough to sort.
 const SAMPLES_MAX: usize = 64;

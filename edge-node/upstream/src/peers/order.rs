@@ -3,15 +3,15 @@
 
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
-use cluster::{
-    placement::routes::{ORIGIN_ROUND_TRIPS, TOLERANCE_MS},
-    site::{Site, rules::Shield},
-};
 use serde::Serialize;
+use site::{Site, rules::Shield};
 use tokio::time::Instant;
 
 use super::{Peers, selection::Candidate};
-use crate::locked;
+use crate::{
+    locked,
+    placement::routes::{ORIGIN_ROUND_TRIPS, TOLERANCE_MS},
+};
 
 /// The origin's response time counts as unknown if it was not measured for this long.
 const SAMPLE_TTL: Duration = Duration::from_secs(600);

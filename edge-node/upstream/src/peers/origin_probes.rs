@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::{site::Site, wire::ORIGIN_PROBE};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
+use site::Site;
 use tokio::time::timeout;
+use wire::ORIGIN_PROBE;
 
 use super::Peers;
 use crate::origin::refusals::OtherEdges;

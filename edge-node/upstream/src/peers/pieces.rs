@@ -3,12 +3,10 @@
 use std::{ops::Range, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use cluster::{
-    object::manifest::{Manifest, PIECE_BYTES, PieceHash, run_hash},
-    timeouts,
-};
 use http_body_util::BodyExt as _;
+use object::manifest::{Manifest, PIECE_BYTES, PieceHash, run_hash};
 use runtime::timer::timeout_excluding_stalls;
+use wire::timeouts;
 
 use super::{PeerError, PeerRequest};
 use crate::http_client::{self, Fault, IncomingBody};

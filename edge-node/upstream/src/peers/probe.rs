@@ -2,8 +2,8 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use cluster::{membership::node::NodeId, wire};
 use http::{HeaderMap, StatusCode};
+use membership::node::NodeId;
 use rand::{Rng, RngExt as _};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
@@ -103,7 +103,7 @@ pub(super) async fn ping(
 mod tests {
     use std::sync::Arc;
 
-    use cluster::membership::{
+    use membership::{
         node::{NodeInfo, Role},
         proximity::NetworkPath,
     };

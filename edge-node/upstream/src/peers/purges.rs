@@ -1,7 +1,9 @@
 //! Fetches pages of the purge log from peers, as far back as they keep it.
 
-use cluster::{membership::node::NodeInfo, purge::Position, wire::PurgePage};
 use http::{HeaderMap, StatusCode};
+use membership::node::NodeInfo;
+use purge::Position;
+use wire::PurgePage;
 
 use super::{PeerError, Peers};
 use crate::{

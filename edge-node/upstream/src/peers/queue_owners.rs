@@ -3,17 +3,17 @@
 use std::{io, time::Duration};
 
 use async_trait::async_trait;
-use cluster::{
-    membership::node::NodeId,
-    object::key::Key,
-    placement::{self, SHIELDS_TRIED_MAX},
-    site::keys::SHARED_QUEUES_SINCE,
-    timeouts, wire,
-};
+use membership::node::NodeId;
+use object::key::Key;
 use runtime::net::BoxStream;
+use site::keys::SHARED_QUEUES_SINCE;
+use wire::timeouts;
 
 use super::Peers;
-use crate::origin::{SiteOrigins, overload::Owners};
+use crate::{
+    origin::{SiteOrigins, overload::Owners},
+    placement::{self, SHIELDS_TRIED_MAX},
+};
 
 #[async_trait]
 impl Owners for Peers {

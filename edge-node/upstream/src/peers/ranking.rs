@@ -10,13 +10,10 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use cluster::{
-    membership::{
-        node::{NodeId, NodeInfo},
-        proximity::NetworkPath,
-        view::ClusterView,
-    },
-    wire::{self, PeersResponse, RankedPeer},
+use membership::{
+    node::{NodeId, NodeInfo},
+    proximity::NetworkPath,
+    view::ClusterView,
 };
 use runtime::process::{
     replace::{Readers, replace},
@@ -24,6 +21,7 @@ use runtime::process::{
 };
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
+use wire::{PeersResponse, RankedPeer};
 
 use crate::control_plane::{ControlPlanes, retry_after};
 
@@ -218,16 +216,14 @@ fn write(file: &Path, ranking: &PeersResponse) -> io::Result<()> {
 mod tests {
     use std::fs;
 
-    use cluster::{
-        geo::GeoPoint,
-        membership::{
-            node::{Load, Role},
-            proximity::CostSource,
-        },
-    };
+    use geo::GeoPoint;
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use membership::{
+        node::{Load, Role},
+        proximity::CostSource,
+    };
     use proptest::prelude::*;
     use runtime::net::SystemNet;
 

@@ -1,6 +1,6 @@
 //! Reports on this node's peers, for operators.
 
-use cluster::membership::node::{Load, NodeId, Phase};
+use membership::node::{Load, NodeId, Phase};
 use serde::Serialize;
 use tokio::time::Instant;
 

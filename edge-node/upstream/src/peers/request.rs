@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use cluster::{membership::node::NodeId, timeouts};
+use membership::node::NodeId;
 use tokio::time::Instant;
 use tracing::{info, warn};
+use wire::timeouts;
 
 use super::{
     Inner, PeerClient, PeerError, Peers,

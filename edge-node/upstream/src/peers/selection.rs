@@ -1,6 +1,6 @@
 //! Chooses which holder of an object to request it from, and explains the choice. No I/O.
 
-use cluster::membership::{node::NodeId, proximity::load_factor};
+use membership::{node::NodeId, proximity::load_factor};
 use rand::{Rng, RngExt as _};
 use serde::Serialize;
 
@@ -175,7 +175,7 @@ mod tests {
         sync::Arc,
     };
 
-    use cluster::membership::{
+    use membership::{
         node::{NodeInfo, Phase, Role},
         proximity::NetworkPath,
     };

@@ -4,12 +4,9 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-use cluster::{
-    membership::node::{FAST_UPLINK, NodeId},
-    wire,
-};
 use http::{HeaderMap, Method};
 use http_body_util::{BodyExt as _, Full};
+use membership::node::{FAST_UPLINK, NodeId};
 use tokio::time::{Instant, timeout};
 
 use super::Peers;

@@ -8,9 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{membership::node::NodeId, wire};
 use http::{HeaderMap, Method};
 use http_body_util::{BodyExt as _, Full};
+use membership::node::NodeId;
 use runtime::{sync::locked, token_bucket::TokenBucket};
 use tokio::{
     task::{AbortHandle, JoinSet},
@@ -172,12 +172,12 @@ async fn warm_up(
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::{
+    use http::{Request, Response};
+    use hyper::body::Incoming;
+    use membership::{
         node::{NodeInfo, Role},
         view::ClusterView,
     };
-    use http::{Request, Response};
-    use hyper::body::Incoming;
     use tokio::{sync::watch, time};
 
     use super::*;

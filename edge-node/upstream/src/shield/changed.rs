@@ -3,10 +3,11 @@
 
 use std::collections::HashSet;
 
-use cluster::{membership::node::NodeId, object::key::Key, placement::SHIELDS_TRIED_MAX};
+use membership::node::NodeId;
+use object::key::Key;
 
 use super::Shields;
-use crate::{origin::SiteOrigins, peers::advertises};
+use crate::{origin::SiteOrigins, peers::advertises, placement::SHIELDS_TRIED_MAX};
 
 /// Maximum number of nodes to notify of one change, shields and holders together: half of
 /// [`SUBSCRIPTIONS_MAX`](crate::peers::digests::wanted::SUBSCRIPTIONS_MAX), the number of digests kept here. Nodes that miss

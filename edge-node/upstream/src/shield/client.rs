@@ -4,10 +4,10 @@
 
 use std::{pin::Pin, time::Duration};
 
-use cluster::timeouts;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
+use wire::timeouts;
 
 use super::{
     Shields,
@@ -289,14 +289,14 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::BytesMut;
-    use cluster::membership::{
-        node::{NodeInfo, Role},
-        view::ClusterView,
-    };
     use futures_util::future::join_all;
     use http::{HeaderMap, Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use membership::{
+        node::{NodeInfo, Role},
+        view::ClusterView,
+    };
     use tokio::sync::watch;
 
     use super::*;

@@ -12,8 +12,8 @@
 use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
-use cluster::{membership::node::NodeId, wire};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use membership::node::NodeId;
 use tokio::sync::mpsc;
 
 pub use super::protocol::page_file::{

@@ -16,12 +16,14 @@ pub mod tunnel;
 
 use std::{future::pending, time::Duration};
 
-use cluster::{membership::node::NodeId, object::key::Key, site::Site, wire};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use http_body_util::BodyStream;
+use membership::node::NodeId;
+use object::key::Key;
 use runtime::timer::TimeLimit;
+use site::Site;
 use tokio::time::Instant;
 use tracing::debug;
 

@@ -25,7 +25,7 @@
 //! `cdn-swarm: 1` says that the requester can get pieces from other nodes that fetch the object at the same time. Older
 //! releases have another header and protocol for that, so the whole body is forwarded between them and this one.
 //!
-//! `cdn-authors: 1` says that the requester verifies the [author](cluster::object::manifest::author) of an object. A
+//! `cdn-authors: 1` says that the requester verifies the [author](object::manifest::author) of an object. A
 //! body that is forwarded while it arrives can be signed only at its end, so the signature follows in a
 //! [frame](Frame::Author) of its own. A node may store an unsigned object, but does not pass it to other nodes.
 //!
@@ -41,11 +41,8 @@ mod request;
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use cluster::{
-    object::{manifest::author::Author, source_error::SourceError},
-    wire,
-};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use object::{manifest::author::Author, source_error::SourceError};
 
 use self::request::set_next_header;
 pub use self::{
@@ -308,10 +305,12 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::BytesMut;
-    use cluster::{crypto::secret::ClusterSecret, link::auth::Signer, purge::Position};
+    use crypto::secret::ClusterSecret;
     use http::{HeaderMap, Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use link::auth::Signer;
+    use purge::Position;
     use runtime::{clock::Clock, forwarded::Scheme, net::SystemNet};
 
     use super::{frame::tests::author, *};

@@ -1,18 +1,18 @@
 //! The shields of a key and the route to its origin, as `/explain` shows them.
 
-use cluster::{
-    membership::node::{NodeId, NodeInfo, UNREACHABLE_MS},
-    object::key::Key,
-    placement::{self, routes::Routes},
-    site::rules::Shield,
-};
+use membership::node::{NodeId, NodeInfo, UNREACHABLE_MS};
+use object::key::Key;
 use serde::Serialize;
+use site::rules::Shield;
 
 use super::{
     Shields,
     route::{Level, ShieldRoute, ShieldTarget},
 };
-use crate::origin::SiteOrigins;
+use crate::{
+    origin::SiteOrigins,
+    placement::{self, routes::Routes},
+};
 
 impl Shields {
     /// Returns the shields of `key` with reasons, for operators.

@@ -1,23 +1,23 @@
-//! The shields of a key ([`cluster::placement`]): which of them a fill tries ([`ShieldRoute`]), and the highest level
+//! The shields of a key ([`crate::placement`]): which of them a fill tries ([`ShieldRoute`]), and the highest level
 //! that a fill may use, its *reach*. The messages are in [`protocol`](super::protocol).
 //!
 //! **Requests never form a cycle**: every fill has a [`Level`] and sends requests of lower levels only, and a request
 //! may wait only for a fill whose reach is below the request's level ([`may_join`]). So the level falls along any chain
 //! of requests and waiting fills, even if nodes disagree about which of them is the shield.
 
-use cluster::{
-    membership::{
-        node::{NodeId, NodeInfo},
-        view::ClusterView,
-    },
-    object::key::Key,
-    placement::{self, SHIELDS_TRIED_MAX, routes::Routes},
-    site::rules::Shield,
+use membership::{
+    node::{NodeId, NodeInfo},
+    view::ClusterView,
 };
+use object::key::Key;
 use serde::Serialize;
+use site::rules::Shield;
 
 use super::Shields;
-use crate::origin::SiteOrigins;
+use crate::{
+    origin::SiteOrigins,
+    placement::{self, SHIELDS_TRIED_MAX, routes::Routes},
+};
 
 /// The level of a request in the shield hierarchy, or the highest level that a fill uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -231,13 +231,13 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::BytesMut;
-    use cluster::membership::node::{Phase, Role};
     use http::{HeaderMap, Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use membership::node::{Phase, Role};
     use tokio::sync::watch;
 
-    use cluster::site::Site;
+    use site::Site;
 
     use super::*;
     use crate::{

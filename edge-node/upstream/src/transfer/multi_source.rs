@@ -9,20 +9,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{Manifest, PIECE_BYTES},
-    },
-    timeouts,
-};
 use http::HeaderMap;
+use membership::node::NodeId;
+use object::{
+    key::Key,
+    manifest::{Manifest, PIECE_BYTES},
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep_until},
 };
+use wire::timeouts;
 
 use super::{
     Transfers,
@@ -270,16 +268,14 @@ impl Drop for MultiSourceFetch {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        membership::{
-            node::{NodeInfo, Role},
-            view::ClusterView,
-        },
-        object::manifest::run_hash,
-    };
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
+    use membership::{
+        node::{NodeInfo, Role},
+        view::ClusterView,
+    };
+    use object::manifest::run_hash;
     use tokio::{sync::watch, time::sleep};
 
     use super::*;
@@ -317,7 +313,7 @@ mod tests {
                 .collect(),
             fetched_by: id("edge-9"),
             fetched_at: 1,
-            as_of: cluster::purge::Position::default(),
+            as_of: purge::Position::default(),
         }
     }
 

@@ -6,19 +6,17 @@ mod report;
 use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{PIECE_BYTES, PieceHash, author::Author},
-    },
-    timeouts,
-};
 use http::HeaderMap;
+use membership::node::NodeId;
+use object::{
+    key::Key,
+    manifest::{PIECE_BYTES, PieceHash, author::Author},
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc, oneshot},
     task::{AbortHandle, JoinSet},
 };
+use wire::timeouts;
 
 pub use self::report::PieceReport;
 use super::{Transfers, scheduler::WINDOW_MAX};

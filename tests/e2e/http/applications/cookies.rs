@@ -1,11 +1,11 @@
 //! Site-configured TTLs, requests with cookies, and `strip_cookies`.
 
-use cluster::site::rules::Shield;
 use futures_util::future::{join, join_all};
 use harness::{
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
     nodes::cluster::Node,
 };
+use site::rules::Shield;
 use tokio::sync::watch;
 
 use crate::{

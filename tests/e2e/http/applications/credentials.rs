@@ -2,7 +2,6 @@
 
 use std::{fs, net::Ipv4Addr, time::Duration};
 
-use cluster::site::rules::Shield;
 use harness::{
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
     nodes::{
@@ -10,6 +9,7 @@ use harness::{
         process::{Process, eventually, free_port},
     },
 };
+use site::rules::Shield;
 use tokio::net::TcpStream;
 
 use crate::{

@@ -1,7 +1,6 @@
 //! The log, `doctor` and `/explain` report what actually happens.
 
 use anyhow::ensure;
-use cluster::site::rules::Shield;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
@@ -11,6 +10,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
+use site::rules::Shield;
 
 use crate::{
     operations::doctor::{doctor_finds, run_doctor},

@@ -1,7 +1,6 @@
 //! An origin that uses a different host name than visitors do, or advertises its own alternative services.
 
 use bytes::Bytes;
-use cluster::site::origin::Origin as SiteOrigin;
 use harness::{
     clients::{
         client::{Client, get_h2c},
@@ -14,6 +13,7 @@ use harness::{
     },
 };
 use http::Method;
+use site::origin::Origin as SiteOrigin;
 
 use crate::{started, stored};
 

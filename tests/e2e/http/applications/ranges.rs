@@ -1,11 +1,11 @@
 //! The origin gets a visitor's `Range` and conditions until the URL is known to be cacheable.
 
-use cluster::site::rules::{RangeMiss, Shield};
 use harness::{
     doubles::origin::{MockResponse, Origin},
     pattern::Pattern,
 };
 use settings::quantity::Bytes;
+use site::rules::{RangeMiss, Shield};
 
 use crate::{
     hit,

@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cluster::site::rules::RangeMiss;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::cluster::Plan,
     pattern::Pattern,
 };
+use site::rules::RangeMiss;
 
 use crate::peers::shield;
 

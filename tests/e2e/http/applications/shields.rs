@@ -1,6 +1,5 @@
 //! A request that goes through a shield reaches the origin once and unchanged, and its response reaches the visitor.
 
-use cluster::site::rules::Shield;
 use futures_util::future::join_all;
 use harness::{
     clients::{cache_status::Source, client::Client, wire::Wire},
@@ -12,6 +11,7 @@ use harness::{
     },
     pattern::Pattern,
 };
+use site::rules::Shield;
 use tokio::sync::watch;
 
 use crate::{

@@ -1,12 +1,12 @@
 //! Responses that depend on how a URL is spelled, where several spellings share a cache key.
 
-use cluster::site::rules::Shield;
 use futures_util::future::{join, join_all};
 use harness::{
     clients::client::get_h2c,
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
     nodes::cluster::{HOST, Node},
 };
+use site::rules::Shield;
 use tokio::sync::watch;
 
 use crate::{

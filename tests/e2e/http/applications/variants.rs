@@ -1,7 +1,7 @@
 //! Variants with one entity tag keep their own bodies and headers.
 
-use cluster::site::rules::Shield;
 use harness::doubles::origin::{MockResponse, Origin};
+use site::rules::Shield;
 
 use crate::peers::shield::{one_region, path_at, settled};
 

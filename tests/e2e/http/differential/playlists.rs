@@ -8,13 +8,13 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
-use cluster::site::signed::{Grant, sign};
 use futures_util::future::join_all;
 use harness::{
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
     nodes::cluster::Cluster,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use site::signed::{Grant, sign};
 
 use super::wait_for_turn;
 use crate::{http::early_hints::Browser, number_from_env, peers::routes::world_with};

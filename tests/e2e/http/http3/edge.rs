@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     clients::http3::Http3,
     doubles::origin::{MockResponse, Origin},

@@ -12,10 +12,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cluster::{
-    certificate::authority::Authority,
-    tls::{Identities, Identity, accept::Acceptor, quic::QuicTls, tickets::Tickets},
-};
+use certificate::authority::Authority;
 use harness::{
     clients::http3::{Http3, read_response},
     nodes::process::eventually,
@@ -32,6 +29,7 @@ use serve::{
     config::LimitsSection,
     http3::{Endpoint, listen},
 };
+use tls::{Identities, Identity, accept::Acceptor, quic::QuicTls, tickets::Tickets};
 use tokio::{
     sync::{Notify, watch},
     task::{JoinHandle, JoinSet},

@@ -1,11 +1,11 @@
 //! The setups in which the cases and scenarios run. Requests always go to the first edge.
 
-use cluster::site::{Site, rules::Shield};
 use harness::{
     doubles::origin::Origin,
     links::region::REGIONS,
     nodes::cluster::{Cluster, Plan},
 };
+use site::{Site, rules::Shield};
 
 use crate::started;
 
@@ -59,9 +59,9 @@ impl Setup {
 macro_rules! in_both_setups {
     ($($scene:ident),+ $(,)?) => {$(
         mod $scene {
-            use cluster::site::rules::Shield;
+            use site::rules::Shield;
 
-use crate::http::rfc9111::setup::Setup;
+            use crate::http::rfc9111::setup::Setup;
 
             #[tokio::test(flavor = "multi_thread")]
             async fn alone() {

@@ -1,11 +1,11 @@
 //! The content of a log line: every JSON field, and the request and trace IDs that the origin also gets.
 
-use cluster::site::privacy::ClientAddress;
 use harness::{
     clients::client::{Client, get_h2c, raw},
     doubles::origin::{MockResponse, Origin},
     nodes::cluster::{HOST, Plan},
 };
+use site::privacy::ClientAddress;
 
 use super::{access, wait_for_lines};
 use crate::started;

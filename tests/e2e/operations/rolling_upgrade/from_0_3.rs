@@ -1,7 +1,6 @@
 //! An upgrade from `826e80f2`: its nodes and connectors serve beside the present ones, and what its defaults have cached
 //! by mistake is not served.
 
-use cluster::site::rules::RangeMiss;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
@@ -9,6 +8,7 @@ use harness::{
         process::{Binaries, Release},
     },
 };
+use site::rules::RangeMiss;
 
 use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade_all};
 use crate::{hit, http::applications::credentials::file};

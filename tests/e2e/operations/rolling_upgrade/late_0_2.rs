@@ -2,7 +2,6 @@
 //! wrong visitors is not served.
 
 use anyhow::ensure;
-use cluster::site::Site;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
@@ -11,6 +10,7 @@ use harness::{
         tunnels::TUNNEL,
     },
 };
+use site::Site;
 use toml::Value;
 
 use super::{EDGES, Service, earlier_cluster, protect, upgrade_all};

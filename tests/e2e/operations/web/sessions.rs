@@ -1,7 +1,7 @@
 //! Session expiry and renewal, the first token, and tokens with limited roles.
 
 use anyhow::ensure;
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     external::browser::Page,

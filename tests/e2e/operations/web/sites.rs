@@ -1,7 +1,7 @@
 //! Sites and certificates: creating, changing, rolling back and searching.
 
 use anyhow::ensure;
-use cluster::certificate::authority::Authority;
+use certificate::authority::Authority;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{

@@ -1,8 +1,8 @@
 //! Purges from the command line.
 
-use cluster::wire::PurgeStatus;
 use harness::{clients::client::Client, doubles::origin::MockResponse, nodes::cluster::JSON};
 use http::Method;
+use wire::PurgeStatus;
 
 use super::Fixture;
 use crate::security::tokens::command;

@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use cluster::wire::{PurgePage, PurgeStatus};
 use harness::{
     links::proxy::{Conditions, Proxy},
     nodes::{
@@ -17,6 +16,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
+use wire::{PurgePage, PurgeStatus};
 
 use super::{Fixture, log, post, status};
 

@@ -3,7 +3,6 @@
 use std::{net::Ipv4Addr, path::Path, sync::atomic::Ordering};
 
 use anyhow::ensure;
-use cluster::site::Site;
 use harness::{
     doubles::origin::MockResponse,
     nodes::{
@@ -12,6 +11,7 @@ use harness::{
     },
 };
 use http::Method;
+use site::Site;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

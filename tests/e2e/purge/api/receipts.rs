@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster::wire::{PurgeState, PurgeStatus};
 use harness::{
     external::etcd::Etcd,
     links::{proxy::Conditions, region::REGIONS},
@@ -13,6 +12,7 @@ use harness::{
     },
 };
 use serde_json::json;
+use wire::{PurgeState, PurgeStatus};
 
 use super::{Fixture, PAGES, log, post, state, status, version};
 use crate::{installed, security::tokens::command};

@@ -2,11 +2,11 @@
 
 use std::{fs, net::Ipv4Addr};
 
-use cluster::site::preset::Preset;
 use harness::{
     doubles::origin::{Directory, Origin},
     nodes::{cluster::Node, process::free_port},
 };
+use site::preset::Preset;
 use tempfile::TempDir;
 
 use super::{cluster_for, fixture, succeed};

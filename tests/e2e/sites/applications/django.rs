@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::{preset::Preset, rules::PathRule};
 use harness::{
     clients::client::{Client, Response},
     nodes::{
@@ -12,6 +11,7 @@ use harness::{
     },
 };
 use http::{Method, header::SET_COOKIE};
+use site::{preset::Preset, rules::PathRule};
 use tempfile::TempDir;
 
 use super::{cluster_with, fixture, with_defaults_and_app};

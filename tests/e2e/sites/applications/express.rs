@@ -4,7 +4,6 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::preset::Preset;
 use harness::{
     clients::client::{Client, Response},
     nodes::{
@@ -12,6 +11,7 @@ use harness::{
         process::{Process, free_port},
     },
 };
+use site::preset::Preset;
 use tempfile::TempDir;
 
 use super::{cluster_with, fixture, with_defaults_and_app};

@@ -2,13 +2,13 @@
 
 use std::{fs, path::PathBuf};
 
-use cluster::site::preset::Preset;
 use harness::nodes::{
     cluster::HOST,
     process::{Process, free_port, run},
 };
 use http::Method;
 use serde_json::{Value, json};
+use site::preset::Preset;
 
 use super::{browser_at, cluster_for};
 use crate::{hit, text};

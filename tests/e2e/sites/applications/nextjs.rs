@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::preset::Preset;
 use harness::{
     clients::cache_status::CacheStatus,
     external::browser::Page,
@@ -12,6 +11,7 @@ use harness::{
         process::{Process, eventually, free_port},
     },
 };
+use site::preset::Preset;
 
 use super::{browser_at, cluster_for};
 use crate::{hit, installed, text};

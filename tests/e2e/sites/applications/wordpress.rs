@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::ensure;
-use cluster::site::preset::Preset;
 use harness::{
     clients::cache_status::CacheStatus,
     external::browser::Page,
@@ -14,6 +13,7 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
+use site::preset::Preset;
 use tempfile::TempDir;
 
 use super::{browser_at, cluster_for, fixture, succeed};

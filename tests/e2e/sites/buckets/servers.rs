@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::ensure;
-use cluster::site::Site;
 use harness::{
     clients::{cache_status::Source, client::Client},
     clock::TestClock,
@@ -16,6 +15,7 @@ use harness::{
     pattern::Pattern,
 };
 use http::Method;
+use site::Site;
 
 use super::{
     documented,

@@ -4,7 +4,6 @@ use std::{collections::BTreeMap, fs, net::SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use cluster::site::signed::{Grant, sign};
 use harness::{
     doubles::origin::{MockResponse, Origin},
     external::pebble::get_over_tls,
@@ -16,6 +15,7 @@ use harness::{
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use runtime::clock::Clock;
 use serde_json::{Value, json};
+use site::signed::{Grant, sign};
 
 use super::{
     old_machine::OldMachine,

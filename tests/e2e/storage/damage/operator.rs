@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cluster::crypto::secret::read_for_import;
+use crypto::secret::read_for_import;
 use harness::nodes::{
     cluster::{Cluster, Node},
     process::{eventually, run},

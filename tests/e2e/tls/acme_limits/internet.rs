@@ -14,10 +14,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use cluster::{
-    certificate::{acme::acme_challenge_response, authority::Authority},
-    tls::{Identities, Identity, accept::Acceptor, tickets::Tickets},
-};
+use certificate::{acme::acme_challenge_response, authority::Authority};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -28,6 +25,7 @@ use runtime::{
     net::{BoxStream, Datagrams, Listener, Net},
 };
 use serde_json::{Value, json};
+use tls::{Identities, Identity, accept::Acceptor, tickets::Tickets};
 
 pub(super) const HOUR: u64 = 3600;
 pub(super) const DAY: u64 = 24 * HOUR;

@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
-use cluster::object::{
+use http::HeaderMap;
+use object::{
     key::Key,
     manifest::{Manifest, PIECE_BYTES, author::Author},
 };
-use http::HeaderMap;
 use upstream::shield::protocol::{self, BLOCK_BYTES, Frame, ShieldHead, ShieldRefusal};
 
 use super::{ADDED_HEADER, Lie, Member, ObjectCopy};

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use cluster::{
-    membership::view::ClusterView,
-    object::{digest::Digest, key::Key},
-    placement,
-};
+use membership::view::ClusterView;
+use object::{digest::Digest, key::Key};
 use rand::RngExt as _;
-use upstream::peers::{
-    digests::wanted::subscriptions,
-    health::{PeerHealth, Severity},
-    ranking,
+use upstream::{
+    peers::{
+        digests::wanted::subscriptions,
+        health::{PeerHealth, Severity},
+        ranking,
+    },
+    placement,
 };
 
 use super::{GOSSIP_EVERY_MS, PROBE_EVERY_MS, Run, SITE, SLOW_MS, number};

@@ -2,18 +2,16 @@
 
 use std::collections::VecDeque;
 
-use cluster::{
-    membership::node::{NodeId, NodeInfo},
-    object::key::Key,
-    placement,
-    site::rules::Shield,
-};
+use membership::node::{NodeId, NodeInfo};
+use object::key::Key;
+use site::rules::Shield;
 use upstream::{
     peers::{
         health::{PeerHealth, PeerState},
         ranking,
         selection::{self, Claim, HOLDERS_TRIED_BY_SHIELD_MAX, HOLDERS_TRIED_MAX},
     },
+    placement,
     shield::route::{self, Level},
 };
 

@@ -4,12 +4,12 @@
 use std::{net::Ipv4Addr, sync::Arc};
 
 use cache::{entry, policy::part::Part};
-use cluster::object::{
+use http::{HeaderMap, HeaderValue, StatusCode, header};
+use object::{
     manifest::{Manifest, PIECE_BYTES},
     source_error::SourceError,
 };
-use http::{HeaderMap, HeaderValue, StatusCode, header};
-use sites::forward;
+use rule_engine::forward;
 use tokio::time::{Instant, timeout_at};
 use upstream::{
     origin::OriginError,

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use cache::entry::growing::BodyError;
-use cluster::{membership::node::NodeId, object::source_error::SourceError};
 use http_body_util::BodyExt as _;
+use membership::node::NodeId;
+use object::source_error::SourceError;
 use upstream::{
     origin::OriginBody,
     shield::{

@@ -7,11 +7,9 @@ use cache::{
     entry::{Body, growing::BodyError},
     tiers::body_reader::BodyStream,
 };
-use cluster::{
-    membership::node::NodeId,
-    object::{manifest::PIECE_BYTES, source_error::SourceError},
-};
 use futures_util::StreamExt as _;
+use membership::node::NodeId;
+use object::{manifest::PIECE_BYTES, source_error::SourceError};
 use upstream::{
     peers::PeerError,
     shield::{

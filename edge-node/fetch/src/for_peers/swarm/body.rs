@@ -10,8 +10,8 @@ use cache::{
         growing::{BodyError, GrowingBody},
     },
 };
-use cluster::object::manifest::{PieceHash, run_hash};
 use futures_util::FutureExt as _;
+use object::manifest::{PieceHash, run_hash};
 
 /// A body that is distributed in a swarm. It stays readable while this value is held, even if the object leaves the
 /// cache during a transfer to a slow node.

@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
-use cluster::site::Site;
 use http::{HeaderMap, header};
+use metrics::RequestOutcome;
 use rand::seq::SliceRandom as _;
-use sites::rules::origin_plan::{OriginPlan, OriginTarget};
-use state::metrics::RequestOutcome;
+use rule_engine::rules::origin_plan::{OriginPlan, OriginTarget};
+use site::Site;
 
 use crate::{
     admin::{

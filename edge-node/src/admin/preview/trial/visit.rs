@@ -5,8 +5,8 @@ use std::sync::Arc;
 use fetch::{Fetcher, origin_error};
 use http::{Response, Uri, header};
 use http_body_util::BodyExt as _;
+use rule_engine::{Sites, public_endpoints::PublicEndpoints, rules::own_names::VisitedUrl};
 use serve::visitor::Scheme;
-use sites::{Sites, public_endpoints::PublicEndpoints, rules::own_names::VisitedUrl};
 use upstream::origin::{OriginBody, Origins};
 
 use crate::{

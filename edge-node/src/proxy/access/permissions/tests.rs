@@ -1,9 +1,9 @@
 use std::{cell::Cell, collections::HashSet, time::Duration};
 
-use cluster::site::Site;
 use futures_util::future::join_all;
 use http::{Method, Version};
 use serve::visitor::{Scheme, Visitor};
+use site::Site;
 use tokio::time::{sleep, timeout};
 
 use super::*;

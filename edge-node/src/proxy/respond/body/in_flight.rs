@@ -1,9 +1,9 @@
 //! Accounting for a request, from its headers to the end of its response.
 
 use cache::deliver::cache_status;
-use cluster::membership::node::NodeId;
 use fetch::SiteRequest;
 use http::{HeaderMap, Response};
+use membership::node::NodeId;
 use serve::visitor::identity::Identity;
 use upstream::origin::is_endless;
 

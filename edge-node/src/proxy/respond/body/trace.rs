@@ -12,8 +12,8 @@ use std::{
 use cache::{Source, entry::growing::PeerShare};
 use fetch::{BytesBySource, SiteRequest};
 use http::StatusCode;
+use metrics::{Metrics, RequestOutcome, SiteMetrics};
 use serve::connection::{country::Country, protocol::ProtocolVersions};
-use state::metrics::{Metrics, RequestOutcome, SiteMetrics};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::debug;
 

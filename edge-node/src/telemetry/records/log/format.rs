@@ -7,8 +7,8 @@ mod variable;
 
 use std::{io::Write as _, time::Duration};
 
-use cluster::site::signed::value_without_token;
-use state::metrics::RequestOutcome;
+use metrics::RequestOutcome;
+use site::signed::value_without_token;
 
 pub(super) use self::second::Second;
 use self::{

@@ -3,14 +3,14 @@
 use std::{fs, path::Path};
 
 use cache::Source;
-use cluster::site::{Site, SiteMap, SiteSet, privacy::ClientAddress};
 use http::HeaderMap;
+use metrics::{Metrics, RequestOutcome};
 use runtime::clock::Clock;
 use serve::{
     connection::protocol::{Protocol, ProtocolVersions},
     visitor::Scheme,
 };
-use state::metrics::{Metrics, RequestOutcome};
+use site::{Site, SiteMap, SiteSet, privacy::ClientAddress};
 
 use super::*;
 use crate::telemetry::records::{Completion, Head, Records};

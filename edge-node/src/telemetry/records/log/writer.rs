@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
+use metrics::Metrics;
 use runtime::{clock::Clock, conditions::Condition, log_limit::LogLimit};
-use state::metrics::Metrics;
 use tokio::time::Instant;
 use tracing::warn;
 

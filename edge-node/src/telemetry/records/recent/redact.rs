@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use cluster::site::privacy::Privacy;
+use site::privacy::Privacy;
 
 /// Maximum size of a path with its parameter names, of one header, and of all headers of a message.
 const TARGET_BYTES_MAX: usize = 512;

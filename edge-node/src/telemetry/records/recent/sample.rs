@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use cache::Source;
-use cluster::site::{Site, privacy::Privacy};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use metrics::RequestOutcome;
 use serve::visitor::Scheme;
-use state::metrics::RequestOutcome;
+use site::{Site, privacy::Privacy};
 
 use super::redact;
 use crate::telemetry::records::{Draft, Record};

@@ -1,6 +1,6 @@
 //! One series of errors, with one status for one host. Pure.
 
-use cluster::wire::{Regression, Spread, UrlTag, VisitorTag};
+use wire::{Regression, Spread, UrlTag, VisitorTag};
 
 /// A series is reported when it has lasted this long, and until it has paused for [`IDLE_MS_MAX`].
 const LASTING_MS_MIN: u64 = 15_000;

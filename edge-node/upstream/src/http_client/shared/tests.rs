@@ -8,15 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    crypto::{identity::NodeKey, secret::ClusterSecret},
-    link::{AcceptedConnection, Links, LinksParts, PlainLinks},
-    membership::{
-        node::{NodeInfo, Role},
-        view::ClusterView,
-    },
-    timeouts,
-};
+use crypto::{identity::NodeKey, secret::ClusterSecret};
 use futures_util::future::join_all;
 use http::{HeaderMap, Response};
 use http_body_util::Full;
@@ -25,8 +17,14 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
+use link::{AcceptedConnection, Links, LinksParts, PlainLinks};
+use membership::{
+    node::{NodeInfo, Role},
+    view::ClusterView,
+};
 use runtime::net::SystemNet;
 use tokio::time::sleep;
+use wire::timeouts;
 
 use super::*;
 use crate::{

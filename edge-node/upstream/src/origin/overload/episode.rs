@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use cluster::wire::{Spread, VisitorTag};
 use tokio::time::Instant;
+use wire::{Spread, VisitorTag};
 
 /// An episode ends after this long without a sign of overload, and is worth a report once it has lasted as long.
 const PAUSE_MAX: Duration = Duration::from_secs(4);

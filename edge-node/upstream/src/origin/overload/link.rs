@@ -9,7 +9,8 @@ use std::{
 };
 
 use async_trait::async_trait;
-use cluster::{membership::node::NodeId, object::key::Key};
+use membership::node::NodeId;
+use object::key::Key;
 use runtime::{net::BoxStream, sync::locked};
 use tokio::{
     sync::{mpsc, oneshot},

@@ -6,14 +6,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    object::key::Key,
-    site::origin::Origin,
-    wire::{Overload, ShapeShare},
-};
+use object::key::Key;
 use runtime::sync::locked;
 use serde::{Deserialize, Serialize};
+use site::origin::Origin;
 use tokio::time::{Instant, sleep};
+use wire::{Overload, ShapeShare};
 
 use super::{
     episode::Episode,

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use cluster::wire::VisitorTag;
 use serde::{Deserialize, Serialize};
+use wire::VisitorTag;
 
 use super::{
     flights::{Flights, Job, Sample, Ticket},

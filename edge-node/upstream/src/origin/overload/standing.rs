@@ -2,8 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
-use cluster::wire::VisitorTag;
 use serde::{Deserialize, Serialize};
+use wire::VisitorTag;
 
 /// The seconds of waiting from which on unknown browsers are challenged.
 pub(in crate::origin) const CHALLENGE_AFTER: f64 = 1.0;

@@ -320,7 +320,7 @@ async fn a_silent_connection_gets_no_further_calls() {
 #[tokio::test]
 async fn a_grpc_server_is_healthy_while_it_says_that_it_is_serving() {
     let (mut server, mut requests) = start(100).await;
-    let mut rule = cluster::site::health::HealthRule::new("/grpc.health.v1.Health/Check");
+    let mut rule = site::health::HealthRule::new("/grpc.health.v1.Health/Check");
     rule.timeout = Span(Duration::from_secs(20));
     server.fixture.site.health = Some(rule.clone());
     let site = Arc::new(server.fixture.site.clone());

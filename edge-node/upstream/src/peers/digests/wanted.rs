@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::membership::node::{NodeId, NodeInfo};
+use membership::node::{NodeId, NodeInfo};
 use tokio::time::Instant;
 
 /// Maximum number of peers, the nearest ones, whose digests are kept here, so that memory and traffic do not grow with

@@ -1,14 +1,12 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use cluster::{
-    crypto::secret::ClusterSecret,
-    link::auth::{Signer, Verifier},
-    object::manifest::{PIECE_BYTES, run_hash},
-};
+use crypto::secret::ClusterSecret;
 use http::{HeaderName, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
+use link::auth::{Signer, Verifier};
+use object::manifest::{PIECE_BYTES, run_hash};
 use runtime::{clock::Clock, net::SystemNet};
 use tokio::{io::AsyncWriteExt as _, sync::watch};
 
@@ -56,7 +54,7 @@ fn object(length: usize) -> (Vec<u8>, Manifest) {
             .collect(),
         fetched_by: id("edge-2"),
         fetched_at: 1,
-        as_of: cluster::purge::Position::default(),
+        as_of: purge::Position::default(),
     };
     (body, manifest)
 }

@@ -1,6 +1,6 @@
 //! The failures that a shield reports, as values. Releases up to 0.4.0 send only a message, which is parsed here.
 
-use cluster::object::source_error::SourceError;
+use object::source_error::SourceError;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{http_client::Fault, origin::OriginError};

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        manifest::{Manifest, PieceHash, STORED_HEADERS_MAX, author::Author},
-        source_error::SourceError,
-    },
-};
 use http::HeaderMap;
+use membership::node::NodeId;
+use object::{
+    manifest::{Manifest, PieceHash, STORED_HEADERS_MAX, author::Author},
+    source_error::SourceError,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -347,7 +345,8 @@ pub(in crate::shield) async fn next_frame(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use cluster::{crypto::identity::NodeKey, object::key::Key};
+    use crypto::identity::NodeKey;
+    use object::key::Key;
 
     use super::*;
     use crate::scripted::shield_head;

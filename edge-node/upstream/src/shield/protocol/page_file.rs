@@ -1,6 +1,6 @@
 //! A file that a page or a player needs, as it is announced in a frame.
 
-use cluster::object::manifest::PIECE_BYTES;
+use object::manifest::PIECE_BYTES;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of files of one page.

@@ -5,8 +5,9 @@ use std::{
     str::FromStr,
 };
 
-use cluster::{object::key::Key, purge::Position};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
+use object::key::Key;
+use purge::Position;
 use runtime::forwarded::Scheme;
 
 use super::invalid_response;

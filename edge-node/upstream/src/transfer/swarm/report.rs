@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use cluster::{membership::node::NodeId, timeouts, wire};
 use http::HeaderMap;
+use membership::node::NodeId;
 use tokio::time::sleep;
+use wire::timeouts;
 
 use crate::{
     http_client::RequestTimeouts,

@@ -1,6 +1,6 @@
 //! Generates the access rules of a site. As for the site, a new key or action does not compile until it is varied.
 
-use cluster::site::{
+use site::{
     access::{Access, Action, Exceptions, Remember},
     origin::Origin,
 };

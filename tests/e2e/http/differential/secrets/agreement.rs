@@ -6,10 +6,6 @@ use std::{
 };
 
 use anyhow::ensure;
-use cluster::{
-    site::{Site, access::Action, https::PlainHttp},
-    wire::Preview,
-};
 use futures_util::future::join_all;
 use harness::nodes::{
     cluster::{Cluster, Node},
@@ -17,7 +13,9 @@ use harness::nodes::{
 };
 use http::Method;
 use serde_json::{Value, json};
+use site::{Site, access::Action, https::PlainHttp};
 use tokio::time::sleep;
+use wire::Preview;
 
 use super::{
     BATCH_SEEDS,

@@ -11,7 +11,7 @@ use std::{
     fmt::Write as _,
 };
 
-use cluster::site::access::{Access, Action};
+use site::access::{Access, Action};
 
 use super::{
     application::{RESOURCES, STYLE_SHEET},

@@ -1,6 +1,6 @@
 //! The requests that a site's access rules and services must refuse, judged by the path as the origin reads it.
 
-use cluster::site::access::{Access, Action, Scope};
+use site::access::{Access, Action, Scope};
 
 use super::{
     access::PASSWORD,

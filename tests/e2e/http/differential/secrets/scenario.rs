@@ -2,7 +2,7 @@
 
 use std::{fmt, net::Ipv4Addr};
 
-use cluster::site::{
+use ::site::{
     Site,
     access::Action,
     https::PlainHttp,

@@ -5,7 +5,8 @@
 
 use std::net::SocketAddr;
 
-use cluster::site::{
+use harness::nodes::tunnels::TUNNEL;
+use site::{
     Site,
     compression::Compression,
     credentials::OriginHeader,
@@ -18,7 +19,6 @@ use cluster::site::{
     switches::Maintenance,
     takedown::Takedown,
 };
-use harness::nodes::tunnels::TUNNEL;
 
 use super::{
     access,

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{certificate::authority::Authority, site::Site};
+use certificate::authority::Authority;
 use harness::{
     links::proxy::Proxy,
     nodes::{
@@ -21,6 +21,7 @@ use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
+use site::Site;
 use toml::{Table, Value};
 
 use super::{

@@ -1,7 +1,6 @@
 //! Partial responses: requested, unrequested, and selected by a 304.
 
 use bytes::Bytes;
-use cluster::site::{Site, rules::RangeMiss};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin, Script},
@@ -9,6 +8,7 @@ use harness::{
     pattern::Pattern,
 };
 use http::Method;
+use site::{Site, rules::RangeMiss};
 
 use super::route_with;
 use crate::{

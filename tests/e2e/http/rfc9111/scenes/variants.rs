@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use cluster::site::rules::Shield;
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
     nodes::cluster::{HOST, Plan},
 };
 use http::Method;
+use site::rules::Shield;
 use tokio::task::JoinSet;
 
 use super::{request_counts, route_with, stale};

@@ -1,12 +1,12 @@
 //! pip and Git LFS download private files under `share_bodies`.
 
-use cluster::site::Site;
 use harness::{
     doubles::origin::{MockResponse, Origin},
     links::proxy::Proxy,
     nodes::process::{Process, free_port},
 };
 use serde_json::json;
+use site::Site;
 
 use super::testbed::{
     FILE_BYTES, PASSWORD, Testbed, Workspace, assert_one_copy, counting_link, default_site,

@@ -4,7 +4,6 @@ use std::{fs, net::SocketAddr, path::PathBuf, process::Stdio};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
-use cluster::site::Site;
 use harness::{
     doubles::origin::{MockResponse, ReceivedRequest, Script},
     links::proxy::{Conditions, Proxy},
@@ -13,6 +12,7 @@ use harness::{
         process::{checkout, eventually},
     },
 };
+use site::Site;
 use tempfile::TempDir;
 use tokio::{
     io::copy_bidirectional,

@@ -255,7 +255,7 @@ impl World<'_> {
             standing,
             is_page: step.kind == Kind::Page,
             is_first: done == 0,
-            visitor: cluster::wire::VisitorTag(visit as u8),
+            visitor: wire::VisitorTag(visit as u8),
             rank: Rank {
                 idle_s: if done == 0 { u8::MAX } else { step.pause as u8 },
                 ..Rank::default()
