@@ -19,7 +19,7 @@ use crypto::{
 use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
     net::{SystemNet, allows_bbr},
-    process::{self, json_file, notify},
+    process::{self, notify},
 };
 use settings::host::{authority, without_port};
 use site::Site;
@@ -76,12 +76,12 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
     };
     let mut token: TunnelToken = text.parse()?;
     let learned_file = learned_edges::path(&token, variables());
-    let learned = watch::Sender::new(json_file::read(&learned_file).unwrap_or_default());
     if !args.edge.is_empty() {
         token.edges = args.edge;
     }
     let origins = allowed_origins::read(&args.to).map_err(|reason| anyhow!(reason))?;
     process::init_telemetry(&args.log, "RUST_LOG", args.log_json)?;
+    let learned = watch::Sender::new(learned_edges::read(&learned_file));
     // Each connection to an origin needs a descriptor.
     process::raise_descriptor_limit();
     if !allows_bbr() {

@@ -23,6 +23,16 @@ pub(super) fn path(
     dir.unwrap_or_default().join(format!("edges-{id:.16}.json"))
 }
 
+/// Returns the saved addresses.
+pub(super) fn read(path: &Path) -> Vec<String> {
+    json_file::read(path).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            warn!(?path, %error, "cannot read the addresses of the edges; using those in the token");
+        }
+        Vec::new()
+    })
+}
+
 /// Saves each new list of `addresses`.
 pub(super) async fn save(path: PathBuf, mut addresses: watch::Receiver<Vec<String>>) {
     while addresses.changed().await.is_ok() {
