@@ -168,7 +168,7 @@ pub struct Edge {
     /// The queue of requests to check for missed purges; `None` on a standalone node.
     checks: Option<Checks>,
     public: PublicListeners,
-    peer: Option<(Box<dyn Listener>, PeerApi)>,
+    peer: Option<Box<dyn Listener>>,
     admin: Box<dyn Listener>,
     name_server: Option<NameServerSetup>,
     addresses: Addresses,
@@ -234,7 +234,7 @@ impl Edge {
             .await?;
         let proxy = parts.proxy(public.http3.is_some());
         Ok(Self {
-            peer: sockets.peer.zip(parts.peer_api(&proxy)),
+            peer: sockets.peer,
             parts,
             proxy,
             checks,
@@ -310,13 +310,14 @@ impl Edge {
         };
         let mut listeners = Listeners::new(config.limits.drain.0);
         listeners.serve_visitors(self.public, &parts, &self.proxy, limits);
-        if let Some((listener, api)) = self.peer {
-            let api = api.with_operator(parts.admin(readiness.subscribe()));
-            listeners.serve_peers(listener, api, parts.links.clone(), handover.clone());
+        let operator = parts.admin(readiness.subscribe());
+        if let (Some(listener), Some(cluster)) = (self.peer, &config.cluster) {
+            let fetcher = self.proxy.fetcher().clone();
+            let api = PeerApi::new(operator.clone(), fetcher, cluster, &config.peer);
+            listeners.serve_peers(listener, api, &parts, handover.clone());
         }
         let mut admin = Listeners::new(ADMIN_DRAIN);
-        let proxies = parts.config.load().listen.proxy_protocol.clone();
-        admin.serve_admin(self.admin, parts.admin(readiness.subscribe()), &proxies);
+        admin.serve_admin(self.admin, operator, &config.listen.proxy_protocol);
         let upstream = parts.upstream.spawn();
         let mut workers = parts.spawn_workers(self.checks, &readiness);
         if let Some(membership) = &parts.membership {

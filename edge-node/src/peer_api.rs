@@ -33,12 +33,13 @@ mod purges;
 mod recent;
 mod trust;
 mod upgrades;
-pub(crate) mod upload_limits;
+mod upload_limits;
 
 use std::{
     collections::HashSet,
     net::IpAddr,
-    sync::{Arc, Mutex, Weak},
+    str::FromStr,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -48,18 +49,16 @@ use fetch::{Auditor, Fetcher, FillRequest, PeerService, Prefetcher};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
 use link::auth::{self, AuthError, Verifier};
-use membership::{
-    Membership,
-    node::{DigestVersion, NodeId},
-};
+use membership::node::{DigestVersion, NodeId};
 use metrics::Metrics;
 use object::key::Key;
 use popularity::announce::{self, Announcer};
 use purge_state::Purges;
-use runtime::{clock::Clock, log_limit::LogLimit, receive_window::WindowBudget};
+use runtime::{clock::Clock, log_limit::LogLimit};
+use serde::{Serialize, de::DeserializeOwned};
 use serve::{Connection, NotAdmitted, body::RequestBody};
 use tokio::{
-    sync::{Semaphore, mpsc::Receiver},
+    sync::{Semaphore, TryAcquireError},
     time::timeout,
 };
 use tracing::warn;
@@ -74,10 +73,14 @@ use self::{
     audit::AUDITS_MAX,
     body::{PeerBody, Transfer},
     inspection::INSPECTIONS_MAX,
+    prefetch::Warmer,
     recent::{SAMPLE_QUERIES_MAX, SAMPLE_READERS_MAX},
-    upload_limits::Uploads,
+    upload_limits::{Upload, Uploads},
 };
-use crate::{admin::Admin, peer_api::prefetch::Warmer, trust::TrustState};
+use crate::{
+    admin::Admin,
+    config::{ClusterConfig, PeerSection},
+};
 
 /// Maximum number of addresses whose first refusal is logged; beyond that, refusals are only counted.
 const LOGGED_MAX: usize = 1024;
@@ -91,8 +94,13 @@ const PUSHES_MAX: usize = 32;
 /// they cannot take the control planes' slots.
 const UNCONFIRMED_PUSHES_MAX: usize = 8;
 
+/// A response, or the status of an error response without a body.
+type PeerResult = Result<Response<PeerBody>, StatusCode>;
+
 /// The request handler of the peer listener.
 pub(crate) struct PeerApi {
+    /// The handler for the operator queries that control planes forward.
+    admin: Admin,
     cache: Cache,
     service: PeerService,
     verifier: Verifier,
@@ -100,86 +108,52 @@ pub(crate) struct PeerApi {
     clock: Clock,
     warmer: Warmer,
     announcer: Announcer,
-    tunnels: tunnel::Tunnels,
-    pub(crate) windows: WindowBudget,
     batches: Arc<Semaphore>,
     pushes: Semaphore,
     unconfirmed_pushes: Semaphore,
     unconfirmed_log_limit: LogLimit,
     inspections: Semaphore,
     /// The slots for queries of the recent requests, and for previews.
-    sample_queries: Arc<Semaphore>,
+    sample_queries: Semaphore,
     sample_readers: Arc<Semaphore>,
     fetcher: Arc<Fetcher>,
     auditor: Auditor,
     audits: Semaphore,
     purges: Purges,
-    /// Gossip. A weak reference, because gossip must end with this node, not with the last request.
-    membership: Weak<Membership>,
     uploads: Uploads,
-    /// The list of untrusted nodes and of control planes; `None` until it is set.
-    trust: Option<TrustState>,
     logged: Mutex<HashSet<IpAddr>>,
-    /// The handler for operator queries; `None` until the node is serving.
-    operator: Option<Admin>,
 }
 
 impl PeerApi {
-    /// Creates a handler that serves the nodes accepted by `verifier`, within the limits of `uploads`, from `cache` or
-    /// through `fetcher`.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "each argument is a separate component"
-    )]
+    /// Creates a handler for a node of `cluster`. It serves objects from the cache or through `fetcher`.
     pub(crate) fn new(
-        cache: Cache,
+        admin: Admin,
         fetcher: Arc<Fetcher>,
-        verifier: Verifier,
-        uploads: Uploads,
-        metrics: Arc<Metrics>,
-        clock: Clock,
-        purges: Purges,
-        membership: Weak<Membership>,
+        cluster: &ClusterConfig,
+        limits: &PeerSection,
     ) -> Self {
         Self {
-            announcer: fetcher.services().announcer.clone(),
-            tunnels: fetcher.services().upstream.origins.tunnels().clone(),
-            windows: fetcher.services().upstream.windows.clone(),
+            cache: admin.cache.clone(),
             service: PeerService::new(fetcher.clone()),
-            sample_queries: Arc::new(Semaphore::new(SAMPLE_QUERIES_MAX)),
-            sample_readers: Arc::new(Semaphore::new(SAMPLE_READERS_MAX)),
-            fetcher: fetcher.clone(),
-            auditor: Auditor::new(fetcher.clone()),
-            warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),
-            cache,
-            verifier,
-            metrics,
-            clock,
+            verifier: Verifier::new(cluster.secret.clone(), admin.me.clone()),
+            metrics: admin.metrics.clone(),
+            clock: admin.clock.clone(),
+            warmer: Warmer::new(Prefetcher::new(fetcher.clone()), admin.metrics.clone()),
+            announcer: fetcher.services().announcer.clone(),
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
             pushes: Semaphore::new(PUSHES_MAX),
             unconfirmed_pushes: Semaphore::new(UNCONFIRMED_PUSHES_MAX),
             unconfirmed_log_limit: LogLimit::default(),
             inspections: Semaphore::new(INSPECTIONS_MAX),
+            sample_queries: Semaphore::new(SAMPLE_QUERIES_MAX),
+            sample_readers: Arc::new(Semaphore::new(SAMPLE_READERS_MAX)),
+            auditor: Auditor::new(fetcher.clone()),
             audits: Semaphore::new(AUDITS_MAX),
-            purges,
-            membership,
-            uploads,
-            trust: None,
+            purges: admin.purges.clone(),
+            uploads: Uploads::new(limits.uploads, limits.upload_bytes_per_s.0),
             logged: Mutex::default(),
-            operator: None,
-        }
-    }
-
-    /// Sets the trust list, so that revoked nodes are refused and control planes can update the list.
-    pub(crate) fn with_trust(self, trust: Option<TrustState>) -> Self {
-        Self { trust, ..self }
-    }
-
-    /// Enables the operator queries that control planes forward.
-    pub(crate) fn with_operator(self, operator: Admin) -> Self {
-        Self {
-            operator: Some(operator),
-            ..self
+            fetcher,
+            admin,
         }
     }
 
@@ -195,27 +169,30 @@ impl PeerApi {
     ) -> Result<Response<PeerBody>, NotAdmitted> {
         let from = self.authenticate(&request, connection)?;
         connection.admit();
-        Ok(match (request.method(), request.uri().path()) {
+        let result = match (request.method(), request.uri().path()) {
             (&Method::POST, wire::WARM) => self.warm(request).await,
-            (&Method::POST, wire::PURGES) => self.purge(&from, connection, request).await,
+            (&Method::POST, wire::PURGES) => Ok(self.purge(&from, connection, request).await),
             (&Method::POST, wire::DRAIN) => self.drain(connection, request).await,
             (&Method::POST, wire::SECRET) => self.new_secret(&from, connection, request).await,
             (&Method::POST, wire::ADOPTION) => Box::pin(self.adopt(connection, request)).await,
             (&Method::POST, wire::AUDIT) => Box::pin(self.audit(connection, request)).await,
-            (&Method::POST, wire::REQUESTS) => Box::pin(self.requests(connection, request)).await,
-            (&Method::POST, wire::PREVIEW) => Box::pin(self.preview(connection, request)).await,
-            (&Method::POST, wire::PADDING) => padding::discard(request.into_body()).await,
+            (&Method::POST, wire::REQUESTS) => {
+                Ok(Box::pin(self.requests(connection, request)).await)
+            }
+            (&Method::POST, wire::PREVIEW) => Ok(Box::pin(self.preview(connection, request)).await),
+            (&Method::POST, wire::PADDING) => Ok(padding::discard(request.into_body()).await),
             (&Method::POST, path) if path.starts_with(wire::PASS) => self.pass(request),
             (&Method::GET, path) if path.starts_with(wire::TUNNEL) => {
                 self.lend(request, connection)
             }
-            (&Method::GET, wire::QUEUES) => self.share_queues(request, connection),
+            (&Method::GET, wire::QUEUES) => Ok(self.share_queues(request, connection)),
             (&Method::GET, _) => {
                 self.get(from, request.map(drop), connection.arrival.from.ip())
                     .await
             }
-            _ => response_with(StatusCode::METHOD_NOT_ALLOWED, PeerBody::Empty),
-        })
+            _ => Err(StatusCode::METHOD_NOT_ALLOWED),
+        };
+        Ok(result.unwrap_or_else(empty_response))
     }
 
     /// Verifies a request's signature and returns the node that signed it.
@@ -230,7 +207,7 @@ impl PeerApi {
         let now = self.clock.unix_ms();
         let verified = self.verifier.verify(method, target, field, now);
         let is_revoked = |from: &NodeId| {
-            let trust = self.trust.as_ref();
+            let trust = self.admin.trust.as_ref();
             trust.is_some_and(|trust| trust.is_revoked(from))
         };
         // Any member knows the secret that signs requests, but not another node's key, so check the link's identity
@@ -247,113 +224,107 @@ impl PeerApi {
         })
     }
 
-    async fn get(&self, from: NodeId, request: Request<()>, ip: IpAddr) -> Response<PeerBody> {
-        let path = request.uri().path();
+    async fn get(&self, from: NodeId, request: Request<()>, ip: IpAddr) -> PeerResult {
         let query = request.uri().query();
-        let headers = request.headers();
-        match path {
-            wire::DIGEST => return self.digest(query).await,
-            wire::PURGES => return self.purges(query),
-            wire::SITES => return self.handle_sites_announcement(query),
-            wire::TRUST => return self.handle_trust_announcement(query),
-            wire::HEALTH => return Box::pin(self.health(query)).await,
-            wire::ORIGIN_PROBE => return Box::pin(self.probe_origin(query)).await,
-            wire::METRICS => return self.metrics_text(),
-            wire::COPIES => return Box::pin(self.copies()).await,
-            wire::EXPLAIN => return Box::pin(self.explain(request.uri())).await,
-            wire::STEERING => return Box::pin(self.steering(query)).await,
-            wire::ROUND_TRIPS => return Box::pin(self.round_trips(query)).await,
-            wire::SWARM => return self.handle_piece_report(&from, query),
-            wire::PADDING => return padding::send(query, &self.uploads),
+        match request.uri().path() {
+            wire::DIGEST => self.digest(query).await,
+            wire::PURGES => Ok(self.purges(query)),
+            wire::SITES => self.handle_sites_announcement(query),
+            wire::TRUST => self.handle_trust_announcement(query),
+            wire::HEALTH => Ok(Box::pin(self.health(query)).await),
+            wire::ORIGIN_PROBE => Ok(Box::pin(self.probe_origin(query)).await),
+            wire::METRICS => Ok(self.metrics_text()),
+            wire::COPIES => Box::pin(self.copies()).await,
+            wire::EXPLAIN => Box::pin(self.explain(request.uri())).await,
+            wire::STEERING => Box::pin(self.steering(query)).await,
+            wire::ROUND_TRIPS => Box::pin(self.round_trips(query)).await,
+            wire::SWARM => self.handle_piece_report(&from, query),
+            wire::PADDING => Ok(padding::send(query, &self.uploads)),
             wire::PING => {
                 self.metrics.count_peer_response("ping");
-                return response_with(StatusCode::NO_CONTENT, PeerBody::Empty);
+                Ok(empty_response(StatusCode::NO_CONTENT))
             }
-            _ => {}
+            _ => self.get_by_key(from, &request, ip).await,
         }
+    }
+
+    /// Handles the requests whose path ends with a cache key.
+    async fn get_by_key(&self, from: NodeId, request: &Request<()>, ip: IpAddr) -> PeerResult {
+        let path = request.uri().path();
+        let headers = request.headers();
         let key_after = |prefix| path.strip_prefix(prefix)?.strip_prefix('/')?.parse().ok();
         if let Some(key) = key_after(wire::HOLD) {
-            let response = self.serve_object(key, &request).await;
+            let response = self.serve_object(key, headers).await;
             if response.status() == StatusCode::OK {
                 self.announcer.record_request(key, &from, headers);
             }
-            response
+            Ok(response)
         } else if let Some(key) = key_after(wire::FILL) {
+            let query = request.uri().query();
             let level = Level::from_query(query, protocol::is_for_second_shield(headers));
-            let Some(level) = level else {
-                return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-            };
+            let level = level.ok_or(StatusCode::BAD_REQUEST)?;
             let fill = FillRequest::new(key, level, from, ip, headers.clone());
             self.announcer
                 .record_request(key, &fill.requester, &fill.fields);
-            self.send_frames("fill", request.version(), || self.service.serve(fill))
+            let transfer = self.start_transfer("fill", self.uploads.fill(), request.version())?;
+            let frames = self.service.serve(fill);
+            Ok(Response::new(PeerBody::Fill(frames, transfer)))
         } else if let Some(key) =
             key_after(wire::PAGE_FILES).or_else(|| key_after(wire::PLAYER_FILES))
         {
             let needs = Needs::parse(headers, path.starts_with(wire::PLAYER_FILES));
             let page = FillRequest::new(key, Level::Region, from, ip, headers.clone());
-            self.send_frames("page_files", request.version(), || {
-                self.service.serve_page_files(page, needs)
-            })
+            let transfer =
+                self.start_transfer("page_files", self.uploads.fill(), request.version())?;
+            let frames = self.service.serve_page_files(page, needs);
+            Ok(Response::new(PeerBody::Fill(frames, transfer)))
         } else if let Some(key) = key_after(wire::OFFER) {
             self.handle_offer(key, headers)
         } else if let Some(key) = key_after(wire::CHANGED) {
             self.metrics.count_peer_response("changed");
             self.cache.invalidate(key, self.clock.unix_ms()).await;
-            response_with(StatusCode::NO_CONTENT, PeerBody::Empty)
+            Ok(empty_response(StatusCode::NO_CONTENT))
         } else {
-            response_with(StatusCode::NOT_FOUND, PeerBody::Empty)
+            Err(StatusCode::NOT_FOUND)
         }
     }
 
-    async fn warm(&self, request: Request<RequestBody>) -> Response<PeerBody> {
-        let Ok(slot) = self.batches.clone().try_acquire_owned() else {
-            return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
-        };
-        let body = match signed_body(request, wire::WARM_BATCH_BYTES_MAX).await {
-            Ok(body) => body,
-            Err(status) => return response_with(status, PeerBody::Empty),
-        };
-        match serde_json::from_slice::<WarmBatch>(&body) {
-            Ok(batch) if batch.urls.len() <= wire::WARM_BATCH_MAX => {
-                self.metrics.count_peer_response("warm");
-                let lines = self.warmer.batch(batch);
-                response_with(StatusCode::OK, PeerBody::Lines(lines, slot))
-            }
-            Ok(_) | Err(_) => response_with(StatusCode::BAD_REQUEST, PeerBody::Empty),
+    async fn warm(&self, request: Request<RequestBody>) -> PeerResult {
+        let slot = self.batches.clone().try_acquire_owned().map_err(busy)?;
+        let batch: WarmBatch = signed_json(request, wire::WARM_BATCH_BYTES_MAX).await?;
+        if batch.urls.len() > wire::WARM_BATCH_MAX {
+            return Err(StatusCode::BAD_REQUEST);
         }
+        self.metrics.count_peer_response("warm");
+        let lines = self.warmer.batch(batch);
+        Ok(Response::new(PeerBody::Lines(lines, slot)))
     }
 
-    fn handle_offer(&self, key: Key, headers: &HeaderMap) -> Response<PeerBody> {
-        let Some([site, host, target]) = requested_url(headers) else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-        };
+    fn handle_offer(&self, key: Key, headers: &HeaderMap) -> PeerResult {
+        let [site, host, target] = requested_url(headers).ok_or(StatusCode::BAD_REQUEST)?;
         self.metrics.count_peer_response("offer");
         if headers.contains_key(announce::IF_ACTIVE_HEADER) && !self.announcer.has_visitors(site) {
-            return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
         let (scheme, port) = protocol::parse_scheme_and_port(headers);
         let port = port.map_or_else(String::new, |port| format!(":{port}"));
         let url = format!("{scheme}://{host}{port}{target}");
         if self.warmer.accept_offer(key, site, url) {
-            response_with(StatusCode::ACCEPTED, PeerBody::Empty)
+            Ok(empty_response(StatusCode::ACCEPTED))
         } else {
-            response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty)
+            Err(StatusCode::SERVICE_UNAVAILABLE)
         }
     }
 
     /// Handles a control plane's announcement of a new version of the sites.
-    fn handle_sites_announcement(&self, query: Option<&str>) -> Response<PeerBody> {
-        let version = query.and_then(|q| q.strip_prefix("version=")?.parse().ok());
-        let Some(version) = version else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-        };
+    fn handle_sites_announcement(&self, query: Option<&str>) -> PeerResult {
+        let version = parameter(query, "version").ok_or(StatusCode::BAD_REQUEST)?;
         self.metrics.count_peer_response("sites");
         self.service.sites_announced(version);
-        response_with(StatusCode::NO_CONTENT, PeerBody::Empty)
+        Ok(empty_response(StatusCode::NO_CONTENT))
     }
 
-    async fn digest(&self, query: Option<&str>) -> Response<PeerBody> {
+    async fn digest(&self, query: Option<&str>) -> PeerResult {
         let since = query.and_then(|query| {
             let (epoch, seq) = query.strip_prefix("since=")?.split_once(',')?;
             Some(DigestVersion {
@@ -365,59 +336,48 @@ impl PeerApi {
         let pool = self.cache.pool();
         let encoded = pool.run(move || cache.digest().encoded(since)).await;
         self.metrics.count_peer_response("digest");
-        match encoded {
-            Ok(bytes) => response_with(StatusCode::OK, PeerBody::Whole(Some(bytes.into()))),
-            Err(_) => response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty),
-        }
+        let encoded = encoded.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+        Ok(whole_response(StatusCode::OK, encoded))
     }
 
     fn refuse(&self, reason: &'static str, status: StatusCode) -> Response<PeerBody> {
         self.metrics.count_peer_response(reason);
-        let mut response = response_with(status, PeerBody::Empty);
+        let mut response = empty_response(status);
         let reason = HeaderValue::from_static(reason);
         response.headers_mut().insert(peers::RESULT_HEADER, reason);
         response
     }
 
     /// Handles a member's report to the swarm that this node runs.
-    fn handle_piece_report(&self, from: &NodeId, query: Option<&str>) -> Response<PeerBody> {
-        let Some(report) = query.and_then(PieceReport::parse) else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-        };
+    fn handle_piece_report(&self, from: &NodeId, query: Option<&str>) -> PeerResult {
+        let report = query.and_then(PieceReport::parse);
+        let report = report.ok_or(StatusCode::BAD_REQUEST)?;
         self.service.report_piece(from, &report);
-        response_with(StatusCode::NO_CONTENT, PeerBody::Empty)
+        Ok(empty_response(StatusCode::NO_CONTENT))
     }
 
-    /// Responds with the frames that `start` produces, unless there are too many uploads. `label` is for metrics.
-    fn send_frames(
+    fn pass(&self, request: Request<RequestBody>) -> PeerResult {
+        let request = PassedRequest::unpack(request.map(RequestBody::boxed_unsync));
+        let request = request.ok_or(StatusCode::BAD_REQUEST)?;
+        let transfer = self.start_transfer("pass", self.uploads.pass(), Version::HTTP_2)?;
+        let body = PeerBody::Pass(self.service.pass(request), transfer.uncounted());
+        Ok(Response::new(body))
+    }
+
+    /// Starts a shield's response, or fails if there was no slot for the `upload`. `label` is for metrics.
+    fn start_transfer(
         &self,
         label: &'static str,
+        upload: Option<Upload>,
         version: Version,
-        start: impl FnOnce() -> Receiver<Bytes>,
-    ) -> Response<PeerBody> {
-        let Some(upload) = self.uploads.fill() else {
+    ) -> Result<Transfer, StatusCode> {
+        let Some(upload) = upload else {
             self.metrics.count_peer_response("busy");
-            return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
         };
         self.metrics.count_peer_response(label);
         let padding = padding::first_packet(version, &self.uploads);
-        let transfer = Transfer::new(self.metrics.clone(), upload, padding);
-        response_with(StatusCode::OK, PeerBody::Fill(start(), transfer))
-    }
-
-    fn pass(&self, request: Request<RequestBody>) -> Response<PeerBody> {
-        let Some(request) = PassedRequest::unpack(request.map(RequestBody::boxed_unsync)) else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-        };
-        let Some(upload) = self.uploads.pass() else {
-            self.metrics.count_peer_response("busy");
-            return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
-        };
-        self.metrics.count_peer_response("pass");
-        let padding = padding::first_packet(Version::HTTP_2, &self.uploads);
-        let transfer = Transfer::new(self.metrics.clone(), upload, padding);
-        let body = PeerBody::Pass(self.service.pass(request), transfer.uncounted());
-        response_with(StatusCode::OK, body)
+        Ok(Transfer::new(self.metrics.clone(), upload, padding))
     }
 
     fn log_once(&self, from: IpAddr, denied: &AuthError) {
@@ -440,6 +400,20 @@ fn requested_url(headers: &HeaderMap) -> Option<[&str; 3]> {
     Some([site?, host?, target?])
 }
 
+/// Parses the value of a query that has only the parameter `name`.
+fn parameter<T: FromStr>(query: Option<&str>, name: &str) -> Option<T> {
+    query?.strip_prefix(name)?.strip_prefix('=')?.parse().ok()
+}
+
+/// Receives a [signed body](signed_body), and parses it as JSON.
+async fn signed_json<T: DeserializeOwned>(
+    request: Request<RequestBody>,
+    bytes_max: usize,
+) -> Result<T, StatusCode> {
+    let body = signed_body(request, bytes_max).await?;
+    serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)
+}
+
 /// Receives the body of a request, and compares it with the hash in the signed URL.
 async fn signed_body(request: Request<RequestBody>, bytes_max: usize) -> Result<Bytes, StatusCode> {
     let signed_hash = request.uri().query().unwrap_or_default().to_owned();
@@ -453,6 +427,24 @@ async fn signed_body(request: Request<RequestBody>, bytes_max: usize) -> Result<
     } else {
         Err(StatusCode::FORBIDDEN)
     }
+}
+
+/// Returns the status for a request that has found no free slot.
+fn busy(_: TryAcquireError) -> StatusCode {
+    StatusCode::SERVICE_UNAVAILABLE
+}
+
+fn empty_response(status: StatusCode) -> Response<PeerBody> {
+    response_with(status, PeerBody::Empty)
+}
+
+fn whole_response(status: StatusCode, body: impl Into<Bytes>) -> Response<PeerBody> {
+    response_with(status, PeerBody::Whole(Some(body.into())))
+}
+
+fn json_response(status: StatusCode, body: &impl Serialize) -> Response<PeerBody> {
+    let json = serde_json::to_vec(body).expect("plain data with text keys");
+    whole_response(status, json)
 }
 
 fn response_with(status: StatusCode, body: PeerBody) -> Response<PeerBody> {

@@ -15,7 +15,6 @@ use futures_util::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::service::{Service, service_fn};
 use hyper_util::service::TowerToHyperService;
-use link::Links;
 use runtime::{
     clock::Clock,
     net::{Listener, Net},
@@ -296,15 +295,16 @@ impl Listeners {
         &mut self,
         listener: Box<dyn Listener>,
         api: PeerApi,
-        links: Option<Links>,
+        parts: &Parts,
         handover: Handover,
     ) {
         let limits = ConnectionLimits {
             handover: Some(handover),
-            windows: api.windows.clone(),
+            windows: parts.upstream.windows.clone(),
             ..ConnectionLimits::peer()
         };
         let api = Arc::new(api);
+        let links = parts.links.clone();
         self.tasks.spawn(serve::listen(
             ListenerParts {
                 name: "peer",

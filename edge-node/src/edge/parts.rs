@@ -1,4 +1,4 @@
-//! The parts of a running node, and the services built from them: the handlers for visitors, nodes and the operator,
+//! The parts of a running node, and the services built from them: the handlers for visitors and the operator,
 //! and the workers.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals};
 use fetch::{Fetcher, FetcherConfig, Forgeries, Services};
-use link::{Links, auth::Verifier};
+use link::Links;
 use membership::Membership;
 use metrics::Metrics;
 use pages::Pages;
@@ -23,7 +23,6 @@ use crate::{
     certificates::Certificates,
     config::{Config, site_files},
     dns::Dns,
-    peer_api::{PeerApi, upload_limits::Uploads},
     proxy::Proxy,
     telemetry::records::Records,
     trust::TrustState,
@@ -117,24 +116,6 @@ impl Parts {
             trust: self.trust.clone(),
             samples: self.records.samples().clone(),
         }))
-    }
-
-    /// Builds the handler for other nodes, in a cluster.
-    pub(super) fn peer_api(&self, proxy: &Proxy) -> Option<PeerApi> {
-        let config = self.config.load();
-        let cluster = config.cluster.as_ref()?;
-        let membership = self.membership.as_ref();
-        let api = PeerApi::new(
-            self.cache.clone(),
-            proxy.fetcher().clone(),
-            Verifier::new(cluster.secret.clone(), config.id.clone()),
-            Uploads::new(config.peer.uploads, config.peer.upload_bytes_per_s.0),
-            self.metrics.clone(),
-            self.clock.clone(),
-            self.purges.clone(),
-            membership.map(Arc::downgrade).unwrap_or_default(),
-        );
-        Some(api.with_trust(self.trust.clone()))
     }
 
     /// Builds the handler for the admin listener.

@@ -1,49 +1,38 @@
 //! Requests about steering by DNS: name servers fetch this edge's measurements, and control planes query a name server.
 
-use http::{Response, StatusCode};
+use http::StatusCode;
 use runtime::task::spawn_blocking;
+use serde::Serialize;
 
-use super::{PeerApi, PeerBody, purges::json_response, response_with};
+use super::{PeerApi, PeerResult, busy, json_response, parameter};
 use crate::dns::Dns;
 
 impl PeerApi {
-    pub(super) async fn round_trips(&self, query: Option<&str>) -> Response<PeerBody> {
-        let Some(since) = query.and_then(|query| query.strip_prefix("since=")?.parse().ok()) else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-        };
-        self.respond_from_dns(move |dns| {
-            Some(json_response(StatusCode::OK, &dns.measurements(since)))
-        })
-        .await
+    pub(super) async fn round_trips(&self, query: Option<&str>) -> PeerResult {
+        let since = parameter(query, "since").ok_or(StatusCode::BAD_REQUEST)?;
+        let measurements = move |dns: &Dns| Some(dns.measurements(since));
+        self.respond_from_dns(measurements).await
     }
 
-    pub(super) async fn steering(&self, query: Option<&str>) -> Response<PeerBody> {
-        let client = query.and_then(|query| query.strip_prefix("client=")?.parse().ok());
-        let describe = move |dns: &Dns| match client {
-            Some(client) => Some(json_response(
-                StatusCode::OK,
-                &dns.table()?.explain(client)?,
-            )),
-            None => Some(json_response(StatusCode::OK, &dns.table()?.report())),
+    pub(super) async fn steering(&self, query: Option<&str>) -> PeerResult {
+        let Some(client) = parameter(query, "client") else {
+            let report = |dns: &Dns| Some(dns.table()?.report());
+            return self.respond_from_dns(report).await;
         };
-        self.respond_from_dns(describe).await
+        let explanation = move |dns: &Dns| dns.table()?.explain(client);
+        self.respond_from_dns(explanation).await
     }
 
-    /// Builds a response on a blocking thread, or responds with 503 if `build` has none.
-    async fn respond_from_dns(
+    /// Responds with the result of `read`, which runs on a blocking thread, or with 503 if it has none.
+    async fn respond_from_dns<T: Serialize>(
         &self,
-        build: impl FnOnce(&Dns) -> Option<Response<PeerBody>> + Send + 'static,
-    ) -> Response<PeerBody> {
-        let unavailable = || response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
-        let (Some(operator), Ok(_slot)) = (&self.operator, self.inspections.try_acquire()) else {
-            return unavailable();
-        };
+        read: impl FnOnce(&Dns) -> Option<T> + Send + 'static,
+    ) -> PeerResult {
+        let _slot = self.inspections.try_acquire().map_err(busy)?;
         self.metrics.count_peer_response("steering");
-        let dns = operator.dns.clone();
-        spawn_blocking(move || build(&dns))
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_else(unavailable)
+        let dns = self.admin.dns.clone();
+        let building = spawn_blocking(move || Some(json_response(StatusCode::OK, &read(&dns)?)));
+        let response = building.await.ok().flatten();
+        response.ok_or(StatusCode::SERVICE_UNAVAILABLE)
     }
 }

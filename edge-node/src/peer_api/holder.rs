@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cache::{entry::Entry, tiers::body_reader::BodyReader};
 use fetch::SwarmBody;
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode, header};
 use object::{
     key::Key,
     manifest::{Manifest, PieceHash, author::Author, run_hash},
@@ -17,16 +17,15 @@ use upstream::{
 };
 use wire::timeouts;
 
-use super::{PeerApi, PeerBody, Transfer, pieces, response_with, upload_limits::Upload};
+use super::{PeerApi, PeerBody, Transfer, empty_response, pieces, upload_limits::Upload};
 
 impl PeerApi {
-    pub(super) async fn serve_object(&self, key: Key, request: &Request<()>) -> Response<PeerBody> {
+    pub(super) async fn serve_object(&self, key: Key, headers: &HeaderMap) -> Response<PeerBody> {
         let cache = &self.cache;
         let service = &self.service;
-        let headers = request.headers();
         let refuse = |reason, status| self.refuse(reason, status);
         let Some(wanted) = peers::wanted_pieces(headers) else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
+            return empty_response(StatusCode::BAD_REQUEST);
         };
         if service.takedowns().is_taken_down(headers, None) {
             return refuse("taken-down", StatusCode::NOT_FOUND);
@@ -195,7 +194,7 @@ impl PeerApi {
 /// Builds a response with `Content-Length`. The peer can then read a small body in one go and reuse the connection
 /// immediately.
 fn response_with_length(length: u64, body: PeerBody) -> Response<PeerBody> {
-    let mut response = response_with(StatusCode::OK, body);
+    let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, length.into());
     response

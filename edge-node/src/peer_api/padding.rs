@@ -8,14 +8,16 @@ use tokio::time::timeout;
 use upstream::shield::protocol::PADDED_WAIT_FRAME;
 use wire::PADDING_BYTES_MAX;
 
-use super::{BATCH_TIMEOUT, PeerBody, response_with, upload_limits::Uploads};
+use super::{
+    BATCH_TIMEOUT, PeerBody, empty_response, parameter, upload_limits::Uploads, whole_response,
+};
 
 /// Returns the zeros that `query` asks for on a new link, or none if the operator has limited the upload rate.
 pub(super) fn send(query: Option<&str>, uploads: &Uploads) -> Response<PeerBody> {
-    let bytes = query.and_then(|query| query.strip_prefix("bytes=")?.parse().ok());
+    let bytes = parameter(query, "bytes");
     let bytes = bytes.filter(|_| !uploads.has_rate_limit()).unwrap_or(0);
     let zeros = vec![0; PADDING_BYTES_MAX.min(bytes)];
-    response_with(StatusCode::OK, PeerBody::Whole(Some(zeros.into())))
+    whole_response(StatusCode::OK, zeros)
 }
 
 /// Reads and discards a peer's padding.
@@ -23,7 +25,7 @@ pub(super) async fn discard(body: RequestBody) -> Response<PeerBody> {
     let mut body = Limited::new(body, PADDING_BYTES_MAX);
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
     let _ = timeout(BATCH_TIMEOUT, reading).await;
-    response_with(StatusCode::NO_CONTENT, PeerBody::Empty)
+    empty_response(StatusCode::NO_CONTENT)
 }
 
 /// Returns the bytes that fill the first packet of a shield's response on a shared link. After ten seconds, BBR needs a

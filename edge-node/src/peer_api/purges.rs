@@ -5,20 +5,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use cache::entry::Entry;
 use http::{HeaderMap, Request, Response, StatusCode};
 use membership::node::NodeId;
 use purge::{Record, SCOPES_MAX};
 use runtime::timer::TimeLimit;
-use serde::Serialize;
 use serve::{Connection, body::RequestBody};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use upstream::shield::protocol;
 use wire::{ErrorResponse, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgeApplied, PurgePush};
 
-use super::{PeerApi, PeerBody, requested_url, response_with, signed_body};
+use super::{PeerApi, PeerBody, json_response, requested_url, signed_body};
 use crate::trust::PurgeHandling;
 
 /// Maximum body size: a page of records plus the surrounding JSON.
@@ -36,7 +34,7 @@ impl PeerApi {
         connection: &Connection,
         request: Request<RequestBody>,
     ) -> Response<PeerBody> {
-        let handling = match &self.trust {
+        let handling = match &self.admin.trust {
             Some(trust) => trust.purges_from(from, connection.node.as_ref()),
             None => PurgeHandling::Apply,
         };
@@ -163,11 +161,6 @@ fn validation_error(records: &[Record], now_ms: u64) -> Option<(String, &'static
     }
     let is_implausible = records.iter().any(|record| !record.at.is_plausible(now_ms));
     is_implausible.then(|| ("the purge log position is in the future".to_owned(), "log"))
-}
-
-pub(super) fn json_response(status: StatusCode, what: &impl Serialize) -> Response<PeerBody> {
-    let body = serde_json::to_vec(what).expect("plain data with text keys");
-    response_with(status, PeerBody::Whole(Some(Bytes::from(body))))
 }
 
 pub(super) fn error_response(

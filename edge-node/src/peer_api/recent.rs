@@ -5,15 +5,10 @@ use http::{Request, Response, StatusCode};
 use runtime::task::spawn_blocking;
 use serde::de::DeserializeOwned;
 use serve::{Connection, body::RequestBody};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::SemaphorePermit;
 use wire::{DRAFT_BYTES_MAX, SAMPLE_QUERY_BYTES_MAX};
 
-use super::{
-    PeerApi, PeerBody,
-    purges::{error_response, json_response},
-    signed_body,
-};
-use crate::admin::Admin;
+use super::{PeerApi, PeerBody, json_response, purges::error_response, signed_body};
 
 /// Maximum number of concurrent queries and previews, and of those among them that read the sample.
 pub(super) const SAMPLE_QUERIES_MAX: usize = 16;
@@ -29,11 +24,12 @@ impl PeerApi {
         request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let responding = async {
-            let (admin, _slot, query) = self
+            let (_slot, query) = self
                 .accept(connection, request, SAMPLE_QUERY_BYTES_MAX)
                 .await?;
             self.metrics.count_peer_response("requests");
             let permit = self.sample_readers.clone().acquire_owned().await;
+            let admin = self.admin.clone();
             let selecting = spawn_blocking(move || {
                 let _permit = permit;
                 json_response(StatusCode::OK, &admin.requests(&query))
@@ -52,11 +48,10 @@ impl PeerApi {
         request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let responding = async {
-            let (admin, _slot, draft) = self.accept(connection, request, DRAFT_BYTES_MAX).await?;
+            let (_slot, draft) = self.accept(connection, request, DRAFT_BYTES_MAX).await?;
             self.metrics.count_peer_response("preview");
-            let preview = admin
-                .preview(draft, &self.fetcher, self.sample_readers.clone())
-                .await;
+            let readers = self.sample_readers.clone();
+            let preview = self.admin.preview(draft, &self.fetcher, readers).await;
             let preview = preview.map_err(|reason| (StatusCode::UNPROCESSABLE_ENTITY, reason))?;
             Ok(json_response(StatusCode::OK, &preview))
         };
@@ -69,13 +64,12 @@ impl PeerApi {
         connection: &Connection,
         request: Request<RequestBody>,
         bytes_max: usize,
-    ) -> Result<(Admin, OwnedSemaphorePermit, T), StatusAndReason> {
+    ) -> Result<(SemaphorePermit<'_>, T), StatusAndReason> {
         if self.control_plane(connection).is_none() {
             let reason = "the sender is not a control plane that this edge knows over TLS";
             return Err((StatusCode::FORBIDDEN, reason.to_owned()));
         }
-        let slot = self.sample_queries.clone().try_acquire_owned();
-        let (Some(admin), Ok(slot)) = (self.operator.clone(), slot) else {
+        let Ok(slot) = self.sample_queries.try_acquire() else {
             return Err((StatusCode::SERVICE_UNAVAILABLE, "it is busy".to_owned()));
         };
         let body = signed_body(request, bytes_max).await;
@@ -84,11 +78,7 @@ impl PeerApi {
         let invalid = |reason: String| (StatusCode::BAD_REQUEST, reason);
         let parsed = spawn_blocking(move || serde_json::from_slice(&body)).await;
         let parsed = parsed.map_err(|error| invalid(error.to_string()))?;
-        Ok((
-            admin,
-            slot,
-            parsed.map_err(|error| invalid(error.to_string()))?,
-        ))
+        Ok((slot, parsed.map_err(|error| invalid(error.to_string()))?))
     }
 }
 

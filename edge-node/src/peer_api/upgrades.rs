@@ -5,7 +5,7 @@ use hyper_util::rt::TokioIo;
 use runtime::net::BoxStream;
 use serve::{Connection, body::RequestBody};
 
-use super::{PeerApi, body::PeerBody, response_with};
+use super::{PeerApi, PeerBody, PeerResult, empty_response};
 
 impl PeerApi {
     /// Upgrades the connection to a session of the tunnel in the request's path.
@@ -13,15 +13,14 @@ impl PeerApi {
         &self,
         request: Request<RequestBody>,
         connection: &Connection,
-    ) -> Response<PeerBody> {
+    ) -> PeerResult {
+        let tunnels = self.admin.upstream.origins.tunnels().clone();
         let path = request.uri().path();
         let is_requested = |name: &String| path == format!("{}/{name}", wire::TUNNEL);
-        let Some(name) = self.tunnels.connected().into_iter().find(is_requested) else {
-            return response_with(StatusCode::NOT_FOUND, PeerBody::Empty);
-        };
-        let tunnels = self.tunnels.clone();
+        let name = tunnels.connected().into_iter().find(is_requested);
+        let name = name.ok_or(StatusCode::NOT_FOUND)?;
         let session = async move |stream| tunnels.lend(name, stream).await;
-        upgrade(request, connection, tls::tunnel::PROTOCOL, session)
+        Ok(upgrade(request, connection, tls::tunnel::PROTOCOL, session))
     }
 
     /// Upgrades the connection to a link to the queues that this edge owns.
@@ -30,7 +29,7 @@ impl PeerApi {
         request: Request<RequestBody>,
         connection: &Connection,
     ) -> Response<PeerBody> {
-        let origins = self.fetcher.services().upstream.origins.clone();
+        let origins = self.admin.upstream.origins.clone();
         let session = async move |stream| origins.protection.serve(stream).await;
         upgrade(request, connection, wire::QUEUES_PROTOCOL, session)
     }
@@ -49,7 +48,7 @@ fn upgrade<F: Future<Output = ()> + Send>(
             session(Box::new(TokioIo::new(upgraded))).await;
         }
     });
-    let mut response = response_with(StatusCode::SWITCHING_PROTOCOLS, PeerBody::Empty);
+    let mut response = empty_response(StatusCode::SWITCHING_PROTOCOLS);
     (response.headers_mut()).insert(header::UPGRADE, HeaderValue::from_static(protocol));
     response
 }
