@@ -130,6 +130,8 @@ impl Admin {
         let disk = self.cache.disk_stats();
         Condition::Write.set("a cache volume", self.cache.store().problem());
         let overloads = self.upstream.origins.overloads();
+        let sites = self.sites.load();
+        let now_ms = self.clock.unix_ms();
         EdgeHealth {
             version: env!("CDN_VERSION").to_owned(),
             not_ready: match &*self.ready.borrow() {
@@ -144,12 +146,13 @@ impl Admin {
             origins: self.upstream.origins.failing(),
             overloads: overloads.current,
             past_overloads: overloads.past,
-            regressions: self.samples.regressions(self.clock.unix_ms()),
-            server_errors: self.samples.server_errors(self.clock.unix_ms()),
-            unshared_playlists: self.sites.load().unshared_playlists(self.clock.unix_ms()),
-            lost_hits: self.sites.load().lost_hits(self.clock.unix_ms()),
-            lacks_certificates: self.missing_certificates(),
-            address_files: (self.sites.load().address_files())
+            regressions: self.samples.regressions(now_ms),
+            server_errors: self.samples.server_errors(now_ms),
+            unshared_playlists: sites.unshared_playlists(now_ms),
+            lost_hits: sites.lost_hits(now_ms),
+            lacks_certificates: self.missing_certificates(&sites),
+            address_files: sites
+                .address_files()
                 .filter_map(|file| file.problem())
                 .take(HEALTH_PROBLEMS_MAX)
                 .collect(),
@@ -163,8 +166,7 @@ impl Admin {
     }
 
     /// Returns the names of certificates that sites refer to but this node does not have.
-    fn missing_certificates(&self) -> Vec<String> {
-        let sites = self.sites.load();
+    fn missing_certificates(&self, sites: &Sites) -> Vec<String> {
         let serves_https = self.certificates.serves_https();
         let to_visitors = sites.all().filter_map(|site| site.tls.as_deref());
         let to_visitors =
@@ -225,31 +227,19 @@ async fn overloaded(error: BoxError) -> Response {
 async fn ready(State(admin): State<Admin>) -> Response {
     let membership = admin.membership.upgrade();
     let is_drained = membership.is_some_and(|membership| membership.is_drained());
-    match &*admin.ready.borrow() {
+    let is_in_quarantine = admin.trust.is_some_and(|trust| trust.is_in_quarantine());
+    let me = &admin.me;
+    let reason = match &*admin.ready.borrow() {
         Readiness::Ready if is_drained => {
-            let reason = format!(
-                "drained by an operator; undo with `control-plane nodes resume {}`\n",
-                admin.me
-            );
-            (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
+            format!("drained by an operator; undo with `control-plane nodes resume {me}`\n")
         }
-        Readiness::Ready
-            if admin
-                .trust
-                .as_ref()
-                .is_some_and(TrustState::is_in_quarantine) =>
-        {
-            let reason = format!(
-                "in quarantine; undo with `control-plane nodes readmit {}`\n",
-                admin.me
-            );
-            (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
+        Readiness::Ready if is_in_quarantine => {
+            format!("in quarantine; undo with `control-plane nodes readmit {me}`\n")
         }
-        Readiness::Ready => "ready\n".into_response(),
-        Readiness::NotReady(why) => {
-            (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response()
-        }
-    }
+        Readiness::Ready => return "ready\n".into_response(),
+        Readiness::NotReady(why) => format!("{why}\n"),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
 }
 
 async fn metrics(State(admin): State<Admin>) -> Response {

@@ -289,6 +289,7 @@ async fn explain_keyed(request: &KeyedRequest<'_>, sent_url: &str) -> Explanatio
         .refusals
         .find(key)
         .filter(|_| stored.is_none() && !reasons.is_never_stored);
+    let origin_site = request.plan.settings.origin_site(&site.origins);
     Explanation {
         remedy: refusal.as_ref().and_then(|refusal| refusal.remedy),
         refused_at_ms: refusal.as_ref().map(|refusal| refusal.at_ms),
@@ -308,7 +309,7 @@ async fn explain_keyed(request: &KeyedRequest<'_>, sent_url: &str) -> Explanatio
         homes: sources.shields,
         order: sources.order,
         avoided: admin.upstream.peers.avoided(),
-        origins: admin.upstream.origins.report(&request.origin_site(), key),
+        origins: admin.upstream.origins.report(origin_site, key),
         url: sent_url.to_owned(),
     }
 }
@@ -473,6 +474,10 @@ impl KeyedRequest<'_> {
             pieces if pieces.end == u32::MAX => pieces.start..pieces.start + 1,
             pieces => pieces,
         };
+        let report = |entry: &Entry| {
+            let validity = self.validity(entry, true);
+            StoredReport::of(entry, validity, self, admin.clock.unix_ms())
+        };
         let mut reports = Vec::new();
         for piece in pieces.take(SLICES_LISTED_MAX) {
             let entry = stored(piece).await;
@@ -482,14 +487,7 @@ impl KeyedRequest<'_> {
             reports.push(SliceReport {
                 piece,
                 key: key.to_string(),
-                stored: entry.map(|entry| {
-                    StoredReport::of(
-                        &entry,
-                        self.validity(&entry, true),
-                        self,
-                        admin.clock.unix_ms(),
-                    )
-                }),
+                stored: entry.map(|entry| report(&entry)),
                 holders: holders.into_iter().map(|holder| holder.id).collect(),
                 home: shields.asked.first().map(|shield| shield.id.clone()),
             });

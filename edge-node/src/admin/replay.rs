@@ -7,7 +7,7 @@ use cache::{
     policy::{CacheControl, Freshness, RequestFacts, UnstorableReason, credentials},
     sharing::{self, Admitted},
 };
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use rule_engine::{
     ResolvedSite, Sites, forward,
     plan::{
@@ -83,11 +83,11 @@ impl Exchange {
     pub(super) fn of(sample: Arc<Sample>) -> Self {
         Self {
             method: sample.method.parse().unwrap_or_default(),
-            headers: sample.request_map(),
+            headers: header_map(&sample.headers),
             query: sample.query().map(str::to_owned),
             restored: Vec::new(),
             status: StatusCode::from_u16(sample.status).unwrap_or_default(),
-            response: sample.response_map(),
+            response: header_map(&sample.response_headers),
             sample,
         }
     }
@@ -244,6 +244,15 @@ fn refuse(status: u16, cause: &str) -> Decision {
         cause: cause.to_owned(),
         rule: None,
     }
+}
+
+/// Parses the `name:value` lines of a sample.
+fn header_map(lines: &str) -> HeaderMap {
+    let header = |line: &str| -> Option<(HeaderName, HeaderValue)> {
+        let (name, value) = line.split_once(':')?;
+        Some((name.parse().ok()?, value.parse().ok()?))
+    };
+    lines.lines().filter_map(header).collect()
 }
 
 /// Returns the media type in `Content-Type`, in lower case; empty if there is none.

@@ -1,10 +1,7 @@
 //! The part of `/explain` about maintenance, access checks, redirects and rewrites.
 
-use std::sync::Arc;
-
 use http::header;
 use rule_engine::{plan::Action, public_endpoints::SchemeDecision, rules::access::AccessVerdict};
-use upstream::origin::SiteOrigins;
 
 use super::{KeyedRequest, Reasons};
 
@@ -159,11 +156,5 @@ impl KeyedRequest<'_> {
             }
         }
         lines
-    }
-
-    /// Returns the site with the origins of the path.
-    pub(super) fn origin_site(&self) -> Arc<SiteOrigins> {
-        let settings = &self.plan.settings;
-        settings.origin_site(&self.site.origins).clone()
     }
 }

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use cache::Source;
-use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::RequestOutcome;
 use serve::visitor::Scheme;
 use site::{Site, privacy::Privacy};
@@ -160,22 +159,6 @@ impl Sample {
         use RequestOutcome::{Miss, Pass, Revalidated};
         matches!(self.outcome, Miss | Pass | Revalidated) && !self.is_generated
     }
-
-    pub(crate) fn request_map(&self) -> HeaderMap {
-        header_map(&self.headers)
-    }
-
-    pub(crate) fn response_map(&self) -> HeaderMap {
-        header_map(&self.response_headers)
-    }
-}
-
-fn header_map(lines: &str) -> HeaderMap {
-    let header = |line: &str| -> Option<(HeaderName, HeaderValue)> {
-        let (name, value) = line.split_once(':')?;
-        Some((name.parse().ok()?, value.parse().ok()?))
-    };
-    lines.lines().filter_map(header).collect()
 }
 
 #[cfg(test)]
