@@ -220,10 +220,11 @@ impl Records {
 
     /// Replaces the access log with `log`. The previous one is flushed and closed.
     pub(crate) fn log_to(&self, log: Option<AccessLog>) {
-        let wanted = log.as_ref().map_or(0, |log| {
-            let identities = if log.uses_identities() { IDENTITIES } else { 0 };
-            let fields = if log.fields().is_empty() { 0 } else { FIELDS };
-            let messages = if log.uses_messages() { MESSAGES } else { 0 };
+        let wanted = log.as_ref().map_or(0, |AccessLog { format, .. }| {
+            let flag = |is_used: bool, flag: u8| if is_used { flag } else { 0 };
+            let identities = flag(format.uses_identities(), IDENTITIES);
+            let fields = flag(!format.fields().is_empty(), FIELDS);
+            let messages = flag(format.uses_messages(), MESSAGES);
             RECORDS | identities | fields | messages
         });
         let before = self.0.log.swap(log.map(Arc::new));

@@ -142,7 +142,7 @@ impl Draft {
         if wanted & FIELDS != 0
             && let Some(log) = &*records.0.log.load()
         {
-            for (at, name) in (2..self.field_ends.len()).zip(log.fields()) {
+            for (at, name) in (2..self.field_ends.len()).zip(log.format.fields()) {
                 self.whole_field(at, head, name);
             }
         }

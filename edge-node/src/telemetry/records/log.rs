@@ -48,7 +48,7 @@ pub struct AccessLogConfig {
 
 /// An open access log. Dropping it blocks until the queued lines are written.
 pub(crate) struct AccessLog {
-    format: Format,
+    pub(super) format: Format,
     sample: Share,
     /// Whether each site has a file of its own.
     is_by_site: bool,
@@ -89,21 +89,6 @@ impl AccessLog {
             lines,
             ended: Mutex::new(Some(ended)),
         })
-    }
-
-    /// Checks whether the format includes request IDs or traces.
-    pub(super) fn uses_identities(&self) -> bool {
-        self.format.uses_identities()
-    }
-
-    /// Checks whether the format includes message sizes or response headers.
-    pub(super) fn uses_messages(&self) -> bool {
-        self.format.uses_messages()
-    }
-
-    /// Returns the headers in the format, other than `Referer` and `User-Agent`.
-    pub(super) fn fields(&self) -> &[String] {
-        self.format.fields()
     }
 
     /// Writes a line for `record`, unless logging is off for its site or the request is not sampled.

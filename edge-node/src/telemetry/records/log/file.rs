@@ -50,7 +50,7 @@ impl LogFile {
 
     /// Opens the file when the log starts. A named pipe without a reader is not an error, because it may get one later.
     pub(super) fn begin(&mut self) -> io::Result<()> {
-        match self.open() {
+        match self.open().map(drop) {
             Err(error)
                 if error.raw_os_error() == Some(Errno::NXIO.raw_os_error())
                     && !is_socket(&self.path) =>
@@ -62,7 +62,7 @@ impl LogFile {
     }
 
     /// Opens the file, creating it and its directory if necessary.
-    fn open(&mut self) -> io::Result<()> {
+    fn open(&mut self) -> io::Result<&mut OpenFile> {
         if let Some(directory) = self.path.parent() {
             DirBuilder::new()
                 .recursive(true)
@@ -78,12 +78,11 @@ impl LogFile {
         // Not all file systems record the creation time.
         let begun = found.created().or_else(|_| found.modified())?;
         let begun = begun.duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.open = Some(OpenFile {
+        Ok(self.open.insert(OpenFile {
             file,
             file_id: file_id(&found),
             created_ms: u64::try_from(begun.as_millis()).unwrap_or(u64::MAX),
-        });
-        Ok(())
+        }))
     }
 
     /// Closes the file if its path now refers to another one, and rotates it if that is due.
@@ -151,11 +150,9 @@ impl Write for LogFile {
         if !self.is_within_line {
             self.follow();
         }
-        if self.open.is_none() {
-            self.open()?;
-        }
-        let Some(open) = &mut self.open else {
-            return Err(io::ErrorKind::NotFound.into());
+        let open = match &mut self.open {
+            Some(open) => open,
+            None => self.open()?,
         };
         let count = open.file.write(bytes)?;
         self.is_within_line = !bytes[..count].ends_with(b"\n");

@@ -137,12 +137,14 @@ impl Format {
         self
     }
 
-    pub(super) fn uses_identities(&self) -> bool {
+    /// Checks whether the format includes request IDs or traces.
+    pub(crate) fn uses_identities(&self) -> bool {
         let identities = [Variable::RequestId, Variable::Traceparent].map(Part::Value);
         self.parts.iter().any(|part| identities.contains(part))
     }
 
-    pub(super) fn uses_messages(&self) -> bool {
+    /// Checks whether the format includes message sizes or response headers.
+    pub(crate) fn uses_messages(&self) -> bool {
         let sizes = [Variable::BytesSent, Variable::RequestLength].map(Part::Value);
         self.parts
             .iter()
@@ -154,7 +156,8 @@ impl Format {
         self.parts.contains(&Part::Value(Variable::Country))
     }
 
-    pub(super) fn fields(&self) -> &[String] {
+    /// Returns the headers in the format, other than `Referer` and `User-Agent`.
+    pub(crate) fn fields(&self) -> &[String] {
         &self.fields
     }
 
@@ -197,14 +200,14 @@ impl Format {
             },
             Variable::RemoteUser => b"",
             Variable::TimeLocal => {
-                return line.extend_from_slice(second.of(record.ended_ms).local());
+                return line.extend_from_slice(&second.of(record.ended_ms).local);
             }
             Variable::TimeIso8601 => {
-                line.extend_from_slice(second.of(record.ended_ms).iso8601());
+                line.extend_from_slice(&second.of(record.ended_ms).iso8601);
                 return line.extend_from_slice(b"+00:00");
             }
             Variable::TimeUtc => {
-                line.extend_from_slice(second.of(record.ended_ms).iso8601());
+                line.extend_from_slice(&second.of(record.ended_ms).iso8601);
                 // Writing to memory does not fail.
                 let _ = write!(line, ".{:03}Z", record.ended_ms % 1_000);
                 return;

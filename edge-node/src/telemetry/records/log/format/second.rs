@@ -6,8 +6,10 @@ use runtime::clock::utc;
 #[derive(Default)]
 pub(in crate::telemetry::records::log) struct Second {
     at_s: Option<u64>,
-    local: Vec<u8>,
-    iso8601: Vec<u8>,
+    /// The time as in `combined`: `24/Dec/2026:06:45:01 +0000`.
+    pub(super) local: Vec<u8>,
+    /// The time as `2026-12-24T06:45:01`.
+    pub(super) iso8601: Vec<u8>,
 }
 
 impl Second {
@@ -21,15 +23,5 @@ impl Second {
             self.iso8601 = time.strftime("%FT%T").to_string().into();
         }
         self
-    }
-
-    /// Returns the time as in `combined`: `24/Dec/2026:06:45:01 +0000`.
-    pub(super) fn local(&self) -> &[u8] {
-        &self.local
-    }
-
-    /// Returns the time as `2026-12-24T06:45:01`.
-    pub(super) fn iso8601(&self) -> &[u8] {
-        &self.iso8601
     }
 }
