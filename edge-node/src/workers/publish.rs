@@ -35,17 +35,15 @@ pub(crate) async fn run(
 ) {
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let Some(membership) = membership else {
-        // Even without a cluster, expiring objects must be removed from the cache digest.
-        loop {
-            ticks.tick().await;
-            cache.digest().remove_expiring(clock.unix_ms());
-        }
-    };
     let mut before = (Instant::now(), 0);
     let mut trips_published: Option<Instant> = None;
     loop {
         ticks.tick().await;
+        // Even without a cluster, expiring objects must be removed from the cache digest.
+        cache.digest().remove_expiring(clock.unix_ms());
+        let Some(membership) = &membership else {
+            continue;
+        };
         let sent = metrics.sent_bytes.load(Ordering::Relaxed);
         let now = Instant::now();
         let took = (now - before.0).as_secs_f64().max(0.001);
@@ -54,7 +52,6 @@ pub(crate) async fn run(
             bytes_per_s: ((sent - before.1) as f64 / took) as u64,
         };
         before = (now, sent);
-        cache.digest().remove_expiring(clock.unix_ms());
         let digest = cache.digest().version();
         let nodes = u32::try_from(upstream.peers.view().len()).unwrap_or(u32::MAX);
         let is_due = |published| now - published >= round_trips_interval(nodes);

@@ -74,13 +74,11 @@ pub(crate) struct ReportsParts {
 
 /// The traffic reporter, shared between clones.
 #[derive(Clone)]
-pub(crate) struct Reports(Arc<Inner>);
-
-struct Inner {
-    parts: ReportsParts,
-    state: Mutex<State>,
+pub(crate) struct Reports {
+    parts: Arc<ReportsParts>,
+    state: Arc<Mutex<State>>,
     /// Locked while files are written or removed.
-    files: Mutex<()>,
+    files: Arc<Mutex<()>>,
 }
 
 struct State {
@@ -119,17 +117,17 @@ impl Reports {
             planes: BTreeMap::new(),
             is_retired: false,
         };
-        Self(Arc::new(Inner {
-            parts,
-            state: Mutex::new(state),
-            files: Mutex::new(()),
-        }))
+        Self {
+            parts: Arc::new(parts),
+            state: Arc::new(Mutex::new(state)),
+            files: Arc::default(),
+        }
     }
 
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
         let every_ms = SUMMARY_INTERVAL.as_millis() as u64;
-        let spread = u64::from(blake3::hash(self.0.parts.me.as_str().as_bytes()).as_bytes()[0]);
+        let spread = u64::from(blake3::hash(self.parts.me.as_str().as_bytes()).as_bytes()[0]);
         let spread = Duration::from_millis(spread * SPREAD_MS / 256);
         let mut sending = JoinSet::new();
         let mut files_due = Instant::now();
@@ -137,7 +135,7 @@ impl Reports {
             .await;
         self.state().make_all_due();
         loop {
-            let into = self.0.parts.clock.unix_ms() % every_ms;
+            let into = self.parts.clock.unix_ms() % every_ms;
             sleep(Duration::from_millis(every_ms - into)).await;
             self.with_files(|reports| {
                 // After an upgrade, the previous process may have exited by now and left undelivered summaries.
@@ -163,7 +161,7 @@ impl Reports {
         self.with_files(|reports| {
             reports.measure();
             let mut state = reports.state();
-            let run = reports.0.parts.run;
+            let run = reports.parts.run;
             if let Some(own) = state.outboxes.get_mut(&run) {
                 own.has_ended = true;
             }
@@ -187,7 +185,7 @@ impl Reports {
     /// Hands the data directory over to another process. This process keeps reporting its own traffic.
     pub(crate) async fn retire(&self) {
         self.with_files(|reports| {
-            let _files = reports.0.files.lock();
+            let _files = reports.files.lock();
             reports.state().is_retired = true;
             let runs: Vec<u64> = reports.state().outboxes.keys().copied().collect();
             for run in runs {
@@ -199,7 +197,7 @@ impl Reports {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.0.state)
+        locked(&self.state)
     }
 
     /// Runs blocking work on the blocking thread pool.
@@ -211,7 +209,7 @@ impl Reports {
 
     /// Creates a summary of the traffic since the last measurement.
     fn measure(&self) {
-        let parts = &self.0.parts;
+        let parts = &self.parts;
         let mut cpu_times = self.state().cpu_times;
         let machine = Machine {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -246,11 +244,11 @@ impl Reports {
 
     /// Returns the control planes that are due for a report, and marks them as in progress.
     fn due(&self) -> Vec<NodeId> {
-        let view = self.0.parts.view.borrow().clone();
+        let view = self.parts.view.borrow().clone();
         let now = Instant::now();
         let mut state = self.state();
         // Other nodes must not learn what visitors request.
-        let trust = self.0.parts.trust.as_ref();
+        let trust = self.parts.trust.as_ref();
         let nodes = view.nodes();
         let nodes = nodes.filter(|node| is_control_plane(trust, node) && !node.http.is_empty());
         for node in nodes {
@@ -274,7 +272,7 @@ impl Reports {
                 plane.due = now;
             }
             // Some URLs may be unreachable from here. In containers, each start may bring another address.
-            let bases = self.0.parts.upstream.control_planes.bases();
+            let bases = self.parts.upstream.control_planes.bases();
             let urls: Vec<_> = [&node.http].into_iter().chain(&*bases).collect();
             plane.urls.retain(|url| urls.contains(&url));
             for url in urls.into_iter().take(URLS_MAX) {
@@ -303,25 +301,9 @@ impl Reports {
         .collect()
     }
 
-    /// Sends a control plane the summaries that it is missing.
+    /// Sends a report to a control plane, and schedules the next one.
     async fn report(self, plane: NodeId) {
-        let mut result = Ok(());
-        for _ in 0..REQUESTS_MAX {
-            let next = self.state().next(&plane);
-            let Some((run, summaries)) = next else {
-                break;
-            };
-            match self.send(&plane, &summaries).await {
-                Ok(ack) => {
-                    self.0.parts.metrics.count_summary("taken");
-                    self.state().acknowledge(run, &ack);
-                }
-                Err(error) => {
-                    result = Err(error);
-                    break;
-                }
-            }
-        }
+        let result = self.send_missing(&plane).await;
         let mut state = self.state();
         if result == Err(SendSummariesError::Unsupported) {
             state.forget(&plane);
@@ -334,16 +316,29 @@ impl Reports {
         match result {
             Ok(()) => (plane_state.failures, plane_state.due) = (0, now),
             Err(SendSummariesError::Unsupported) => {
-                self.0.parts.metrics.count_summary("unknown");
+                self.parts.metrics.count_summary("unknown");
                 plane_state.due = now + UNSUPPORTED_PAUSE;
             }
             Err(SendSummariesError::Failed(reason)) => {
-                self.0.parts.metrics.count_summary("failed");
+                self.parts.metrics.count_summary("failed");
                 plane_state.failures = plane_state.failures.saturating_add(1);
                 plane_state.due = now + retry_after(plane_state.failures);
                 debug!(control_plane = %plane, reason, "cannot send traffic summaries; will retry");
             }
         }
+    }
+
+    /// Sends a control plane the summaries that it is missing.
+    async fn send_missing(&self, plane: &NodeId) -> Result<(), SendSummariesError> {
+        for _ in 0..REQUESTS_MAX {
+            let Some((run, summaries)) = self.state().next(plane) else {
+                break;
+            };
+            let ack = self.send(plane, &summaries).await?;
+            self.parts.metrics.count_summary("taken");
+            self.state().acknowledge(run, &ack);
+        }
+        Ok(())
     }
 
     /// Sends summaries to the first URL at which this control plane responds.
@@ -358,15 +353,9 @@ impl Reports {
             .get(plane)
             .map(|plane| plane.urls.clone());
         let mut last = SendSummariesError::Failed("the control plane has no URL".to_owned());
+        let control_planes = &self.parts.upstream.control_planes;
         for url in urls.unwrap_or_default() {
-            match self
-                .0
-                .parts
-                .upstream
-                .control_planes
-                .send_summaries(&url, summaries)
-                .await
-            {
+            match control_planes.send_summaries(&url, summaries).await {
                 Ok(ack) if ack.node == *plane => {
                     if let Some(plane) = self.state().planes.get_mut(plane) {
                         // Try this URL first from now on.

@@ -66,7 +66,7 @@ impl Reports {
     /// Returns the start times of the processes that left files, in order.
     fn runs(&self) -> io::Result<Vec<u64>> {
         let mut runs = Vec::new();
-        for entry in if_exists(fs::read_dir(&self.0.parts.data_dir))?
+        for entry in if_exists(fs::read_dir(&self.parts.data_dir))?
             .into_iter()
             .flatten()
         {
@@ -78,8 +78,8 @@ impl Reports {
 
     /// Writes undelivered summaries to files, and removes the files of delivered ones. Blocking.
     pub(super) fn save_leftovers(&self, is_end: bool) {
-        let _files = self.0.files.lock();
-        let own = self.0.parts.run;
+        let _files = self.files.lock();
+        let own = self.parts.run;
         let mut left = Vec::new();
         let mut done = Vec::new();
         let mut state = self.state();
@@ -110,7 +110,7 @@ impl Reports {
 
     fn file(&self, run: u64) -> PathBuf {
         let name = format!("{PREFIX}{run}{SUFFIX}");
-        self.0.parts.data_dir.join(name)
+        self.parts.data_dir.join(name)
     }
 
     pub(super) fn remove(&self, run: u64) {

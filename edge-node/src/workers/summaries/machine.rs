@@ -49,14 +49,13 @@ fn scarce(machine: &str, limit: &str, parts: &str) -> Option<u64> {
         let is_short = used > all / 100 * MEMORY_LOW_PERCENT;
         is_short.then(|| all.saturating_sub(used))
     };
-    let kib = |name: &str| number(machine, name).unwrap_or(0) * 1024;
-    let all = kib("MemTotal:");
+    let (machine_used, all) = machine_memory(machine);
     // The last is the name in version 1 of cgroups.
     let taken = ["anon", "sock", "total_rss"]
         .iter()
         .filter_map(|part| number(parts, part));
     let limit = limit.trim().parse().unwrap_or(u64::MAX);
-    let of_machine = left(all.saturating_sub(kib("MemAvailable:")), all);
+    let of_machine = left(machine_used, all);
     let of_container = left(taken.sum(), limit);
     of_machine.into_iter().chain(of_container).min()
 }
@@ -88,8 +87,7 @@ fn cpu_usage(before: CpuTimes, now: CpuTimes) -> f32 {
 
 /// Returns the used and total memory in bytes, for the container if its limit is below the machine's memory.
 fn memory(machine: &str, [limit, used, parts]: &[String; 3]) -> (u64, u64) {
-    let kib = |name: &str| number(machine, name).unwrap_or(0) * 1024;
-    let all = kib("MemTotal:");
+    let (machine_used, all) = machine_memory(machine);
     let limit = limit.trim().parse().ok().filter(|limit| *limit < all);
     match (limit, used.trim().parse::<u64>()) {
         // The page cache can be reclaimed at any time.
@@ -97,8 +95,15 @@ fn memory(machine: &str, [limit, used, parts]: &[String; 3]) -> (u64, u64) {
             let files = number(parts, "inactive_file").unwrap_or(0);
             (used.saturating_sub(files), limit)
         }
-        _ => (all.saturating_sub(kib("MemAvailable:")), all),
+        _ => (machine_used, all),
     }
+}
+
+/// Returns the used and total memory in bytes, from the text of `/proc/meminfo`.
+fn machine_memory(meminfo: &str) -> (u64, u64) {
+    let bytes = |name| number(meminfo, name).unwrap_or(0) * 1024;
+    let all = bytes("MemTotal:");
+    (all.saturating_sub(bytes("MemAvailable:")), all)
 }
 
 #[cfg(test)]
