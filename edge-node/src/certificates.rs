@@ -331,10 +331,7 @@ impl Certificates {
                 }
             }
             secret_dir.retain(&distributed.keys().cloned().collect())?;
-            disk::write(
-                &dir.join(DISTRIBUTED_FILE),
-                &serde_json::to_vec(&distribution)?,
-            )
+            disk::write(&dir.join(DISTRIBUTED_FILE), &distribution)
         };
         let written = write();
         if written.is_err() {
@@ -363,10 +360,7 @@ impl Certificates {
                 distributed_in(dir).store(&id, certificate)?;
             }
             if distribution != DistributionState::default() {
-                disk::write(
-                    &dir.join(DISTRIBUTED_FILE),
-                    &serde_json::to_vec(&distribution)?,
-                )?;
+                disk::write(&dir.join(DISTRIBUTED_FILE), &distribution)?;
             }
             let ordered = records
                 .iter()
@@ -375,10 +369,10 @@ impl Certificates {
                 orders_in(dir).store(name, record)?;
             }
             if let Some(key) = key {
-                disk::write(&dir.join(ACCOUNT_FILE), &serde_json::to_vec(&key.pem())?)?;
+                disk::write(&dir.join(ACCOUNT_FILE), &key.pem())?;
             }
             if let Some(authority) = authority {
-                disk::write(&dir.join(AUTHORITY_FILE), &serde_json::to_vec(&authority)?)?;
+                disk::write(&dir.join(AUTHORITY_FILE), &authority)?;
             }
             Ok(())
         };

@@ -87,7 +87,7 @@ impl SecretDir {
     pub(super) fn store<T: Serialize>(&self, name: &str, content: T) -> io::Result<()> {
         let name = name.to_owned();
         let path = self.path(&name);
-        write(&path, &serde_json::to_vec(&NamedContent { name, content })?)
+        write(&path, &NamedContent { name, content })
     }
 
     /// Removes all entries that are not in `names`.
@@ -119,9 +119,10 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 }
 
 /// Replaces a file atomically. During an upgrade, two processes may do so at the same time.
-pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
+    let json = serde_json::to_vec(content)?;
     create_parent_dir(path)?;
-    replace_concurrently(path, Readers::ThisUser, &json_file::with_checksum(bytes))
+    replace_concurrently(path, Readers::ThisUser, &json_file::with_checksum(&json))
 }
 
 /// Writes a file unless it exists, so that only the first of two racing processes creates it.

@@ -8,7 +8,7 @@ use certificate::{
     names::{AUTO, orderable},
     orders::{Orders, Record, Storage},
 };
-use runtime::task::spawn_blocking;
+use runtime::{sync::publish, task::spawn_blocking};
 use site::Site;
 use tls::Identity;
 use tracing::warn;
@@ -63,20 +63,8 @@ impl Shared {
             }
             self.rebuild_table();
         }
-        self.update_wanted(|names| *names = wanted);
+        publish(&self.wanted, Arc::new(wanted));
         self.renew_internal();
-    }
-
-    fn update_wanted(&self, change: impl FnOnce(&mut BTreeSet<String>)) {
-        self.wanted.send_if_modified(|names| {
-            let mut new = names.as_ref().clone();
-            change(&mut new);
-            let is_new = new != **names;
-            if is_new {
-                *names = Arc::new(new);
-            }
-            is_new
-        });
     }
 
     /// Starts the task that orders certificates, unless it is already running with the current configuration.
@@ -147,9 +135,8 @@ impl Shared {
             on_demand_limit.admit(name, &others.collect::<Vec<_>>(), now_s)?;
             sources.on_demand.insert(name.to_owned());
             drop(sources);
-            self.update_wanted(|names| {
-                names.insert(name.to_owned());
-            });
+            let add = |names: &mut Arc<BTreeSet<_>>| Arc::make_mut(names).insert(name.to_owned());
+            self.wanted.send_if_modified(add);
         }
         Ok(())
     }
