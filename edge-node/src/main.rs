@@ -36,6 +36,7 @@ use runtime::{
 };
 use settings::{ConfigSource, listen::parse_listen_address, network::Network};
 use site::{Site, preset::Preset};
+use tokio::runtime::{Builder, Runtime};
 use toml::Value;
 
 use self::cli::{
@@ -311,6 +312,11 @@ fn print(text: &[u8]) -> anyhow::Result<()> {
 fn print_notice(text: &str) {
     // A closed stderr is not an error.
     let _ = writeln!(io::stderr(), "edge-node: {text}");
+}
+
+/// Builds the runtime of a command that does not run the node.
+fn single_thread_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
 }
 
 fn variables() -> impl Iterator<Item = (String, String)> {

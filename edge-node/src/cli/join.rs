@@ -38,7 +38,7 @@ use upstream::control_plane::admission::{AdmissionError, request_admission};
 use wire::JoinSettings;
 
 use self::{existing::ExistingConfig, machine::Defaults, template::ConfigTemplate};
-use crate::{Cli, load, print_notice, variables};
+use crate::{Cli, load, print_notice, single_thread_runtime, variables};
 
 /// The hint shown when the node is already running.
 const RUNNING: &str =
@@ -200,9 +200,7 @@ fn enrol(
     me: &NodeId,
     key: &NodeKey,
 ) -> Result<(String, JoinSettings), AdmissionError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
+    let runtime = single_thread_runtime();
     let runtime = runtime.map_err(|error| AdmissionError::NoResponse(error.to_string()))?;
     let net = Arc::new(SystemNet);
     let clock = Clock::system();

@@ -17,7 +17,7 @@ use settings::{ConfigSource, listen::parse_listen_address};
 use tokio::time::timeout;
 use wire::{ErrorResponse, PURGES, PurgeRequest, PurgeStatus};
 
-use crate::{ENV_PREFIX, INSTALLED_CONFIG, print, variables};
+use crate::{ENV_PREFIX, INSTALLED_CONFIG, print, single_thread_runtime, variables};
 
 /// Timeout for the whole request. The admin listener gives up sooner.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -78,9 +78,7 @@ pub(crate) fn purge(args: PurgeArgs) -> anyhow::Result<()> {
         soft: args.soft,
         ..PurgeRequest::default()
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = single_thread_runtime()?;
     let sent = runtime.block_on(async { timeout(TIMEOUT, send(admin, &request)).await });
     let status =
         sent.with_context(|| format!("the edge at {admin} has not confirmed the purge"))??;

@@ -28,7 +28,7 @@ use tracing::{info, warn};
 use tunnel::connector::Connector;
 
 use self::allowed_origins::Source;
-use crate::{ServeArgs, load, print, variables};
+use crate::{ServeArgs, load, print, single_thread_runtime, variables};
 
 /// The environment variable for the token. Other users of the machine can read a command line.
 const TOKEN_VARIABLE: &str = "TUNNEL_TOKEN";
@@ -100,9 +100,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
         proxies: proxies(variables()),
         net: Arc::new(SystemNet),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = single_thread_runtime()?;
     runtime.block_on(async {
         let shutdown = process::shutdown_signal()?;
         runtime::spawn(allowed_origins::follow(args.to, origins));

@@ -126,17 +126,6 @@ pub(super) fn acceptor(config: &Config, certificates: &Certificates, clock: &Clo
     Acceptor::new(certificates, tickets, &["h2", "http/1.1"])
 }
 
-fn http3_endpoint(
-    socket: UdpSocket,
-    tls: &Acceptor,
-    config: &Config,
-) -> Result<http3::Endpoint, StartError> {
-    let tls = QuicTls::new(tls, &["h3"]);
-    let limits = &config.limits;
-    let endpoint = http3::Endpoint::new(socket, tls, &ConnectionLimits::public(limits));
-    endpoint.map_err(StartError::Http3)
-}
-
 async fn bind(
     net: &dyn Net,
     listener: &'static str,
@@ -167,11 +156,14 @@ impl PublicListeners {
         tls: Acceptor,
         config: &Config,
     ) -> Result<Self, StartError> {
-        let http3 = http3.map(|socket| http3_endpoint(socket, &tls, config));
+        let http3 = http3.map(|socket| {
+            let tls = QuicTls::new(&tls, &["h3"]);
+            http3::Endpoint::new(socket, tls, &ConnectionLimits::public(&config.limits))
+        });
         Ok(Self {
             http,
             https: https.map(|listener| (listener, tls)),
-            http3: http3.transpose()?,
+            http3: http3.transpose().map_err(StartError::Http3)?,
             handed_over: None,
         })
     }

@@ -164,17 +164,7 @@ async fn reload(
     loop {
         signals.next().await;
         notify::reloading();
-        let applied = match lifecycle::reload_config(&load).await {
-            Ok(loaded) => {
-                let live = live.borrow().clone();
-                match live.apply(loaded.config.clone()).await {
-                    Ok(()) => Ok(loaded),
-                    Err(error) => Err(anyhow::Error::new(error)),
-                }
-            }
-            Err(error) => Err(error),
-        };
-        match applied {
+        match load_and_apply(&load, &live).await {
             Ok(loaded) => {
                 let changed = loaded.changes_since(&current).applied;
                 info!(?changed, "configuration reloaded");
@@ -198,4 +188,14 @@ async fn reload(
         }
         notify::ready();
     }
+}
+
+async fn load_and_apply(
+    load: &Load,
+    live: &watch::Receiver<ReloadHandle>,
+) -> anyhow::Result<LoadedConfig> {
+    let loaded = lifecycle::reload_config(load).await?;
+    let live = live.borrow().clone();
+    live.apply(loaded.config.clone()).await?;
+    Ok(loaded)
 }

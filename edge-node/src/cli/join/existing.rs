@@ -37,6 +37,7 @@ pub(super) struct ExistingConfig {
     text: String,
     file: ConfigFile,
     secret_file: PathBuf,
+    data_dir: PathBuf,
 }
 
 impl ExistingConfig {
@@ -61,15 +62,15 @@ impl ExistingConfig {
             path: path.to_owned(),
             text: fs::read_to_string(path).unwrap_or_default(),
             secret_file: to_absolute(secret_file),
+            data_dir: to_absolute(file.node.data_dir.clone()),
             file,
         }))
     }
 
     /// Returns the node ID and paths from the configuration.
     pub(super) fn node(&self, host_name: &str) -> anyhow::Result<Node> {
-        let node = &self.file.node;
-        let id = node_id(node.id.as_deref(), host_name);
-        let data_dir = to_absolute(node.data_dir.clone());
+        let id = node_id(self.file.node.id.as_deref(), host_name);
+        let data_dir = self.data_dir.clone();
         Ok(Node {
             id: id.map_err(|bad| anyhow!("{}: {bad}", self.path.display()))?,
             secret_file: match self.secret() {
@@ -82,19 +83,12 @@ impl ExistingConfig {
 
     /// Returns the node's secret, or `None` if it cannot be read.
     fn secret(&self) -> Option<ClusterSecret> {
-        load_secret(
-            &self.secret_file,
-            &to_absolute(self.file.node.data_dir.clone()),
-        )
+        load_secret(&self.secret_file, &self.data_dir)
     }
 
     /// Stores the cluster's current secret.
     pub(super) fn store_secret(&self, admitted: &JoinSettings) -> anyhow::Result<()> {
-        store_secret(
-            &self.secret_file,
-            &to_absolute(self.file.node.data_dir.clone()),
-            admitted,
-        )
+        store_secret(&self.secret_file, &self.data_dir, admitted)
     }
 
     /// Records that the node has rejoined with this token. The configuration names only the first one.

@@ -89,16 +89,11 @@ impl ConfigTemplate<'_> {
     }
 
     fn listen(&self) -> String {
-        let ListenAddresses {
-            http,
-            https,
-            dns,
-            peer,
-            gossip,
-            admin,
-        } = self.listen;
-        let https = https.map_or_else(String::new, |at| format!("https = {}\n", address(at)));
-        let dns = dns.map_or_else(
+        let listen = self.listen;
+        let https = listen
+            .https
+            .map_or_else(String::new, |at| format!("https = {}\n", address(at)));
+        let dns = listen.dns.map_or_else(
             || "# dns = \":53\"".to_owned(),
             |at| format!("dns = [{}]", address(at)),
         );
@@ -114,24 +109,21 @@ impl ConfigTemplate<'_> {
              gossip = {}\n\
              # Admin API and metrics. Do not expose it to the public.\n\
              admin = {}\n",
-            address(http),
-            address(peer),
-            address(gossip),
-            address(admin)
+            address(listen.http),
+            address(listen.peer),
+            address(listen.gossip),
+            address(listen.admin)
         )
     }
 
     fn advertise(&self) -> String {
-        let ListenAddresses {
-            http, peer, gossip, ..
-        } = self.listen;
         let Some(external) = self.external else {
             return "# [advertise]: others reach this node at the addresses above.\n".to_owned();
         };
         let lines = [
-            ("http", external.at(external.visitors, http)),
-            ("peer", external.at(external.nodes, peer)),
-            ("gossip", external.at(external.nodes, gossip)),
+            ("http", external.at(external.visitors, self.listen.http)),
+            ("peer", external.at(external.nodes, self.listen.peer)),
+            ("gossip", external.at(external.nodes, self.listen.gossip)),
         ];
         let lines = lines.map(|(key, at)| {
             at.map_or_else(String::new, |at| format!("{key} = {}\n", address(at)))
@@ -155,8 +147,8 @@ impl ConfigTemplate<'_> {
              # The cluster secret. `edge-node join` with a new token updates it.\n\
              secret_file = {}\n",
             text(&self.admitted.cluster),
-            list(self.seeds()),
-            list(self.control_planes()),
+            Value::from(self.seeds()),
+            Value::from(self.control_planes()),
             path(&self.node.secret_file)
         )
     }
@@ -228,10 +220,6 @@ fn path(path: &Path) -> Value {
 
 fn address(address: SocketAddr) -> Value {
     text(&address.to_string())
-}
-
-fn list(texts: Vec<String>) -> Value {
-    Value::from(texts)
 }
 
 #[cfg(test)]
