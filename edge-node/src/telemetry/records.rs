@@ -42,12 +42,6 @@ const FLUSH_MAX: Duration = Duration::from_secs(2);
 
 /// A visitor's request and its response.
 pub(crate) struct Record<'a> {
-    /// The time at which the response ended, in Unix milliseconds.
-    pub ended_ms: u64,
-    /// Time from the request headers to the end of the response.
-    pub duration: Duration,
-    /// Time until the response headers were ready.
-    pub first_byte_time: Duration,
     /// The visitor's address, as far as the site's privacy settings allow.
     pub visitor: Option<IpAddr>,
     /// The scheme that the visitor used, to this node or to a proxy in front of it.
@@ -56,14 +50,33 @@ pub(crate) struct Record<'a> {
     pub protocol: Protocol,
     /// The TLS version, if this node terminates TLS.
     pub tls: Option<&'static str>,
-    /// The site's name; empty if there is none.
-    pub site: &'a str,
     /// The host without port; as sent if there is no site.
     pub host: &'a str,
     /// The method; empty if the request could not be parsed.
     pub method: &'a str,
     /// Path and query.
     pub target: &'a str,
+    /// `Referer`.
+    pub referer: &'a [u8],
+    /// `User-Agent`.
+    pub agent: &'a [u8],
+    /// The request ID, if the access log needs it.
+    pub id: &'a str,
+    /// The response, its timing and its site.
+    pub completion: Completion<'a>,
+}
+
+/// The parts of a record that are known only once the response has ended.
+#[derive(Clone, Copy)]
+pub(crate) struct Completion<'a> {
+    /// The time at which the response ended, in Unix milliseconds.
+    pub ended_ms: u64,
+    /// Time from the request headers to the end of the response.
+    pub duration: Duration,
+    /// Time until the response headers were ready.
+    pub first_byte_time: Duration,
+    /// The site's name; empty if there is none.
+    pub site: &'a str,
     /// The status.
     pub status: u16,
     /// Bytes of the body that were sent.
@@ -78,30 +91,7 @@ pub(crate) struct Record<'a> {
     pub source: Source,
     /// The `detail` in `Cache-Status`.
     pub detail: &'a str,
-    /// `Referer`.
-    pub referer: &'a [u8],
-    /// `User-Agent`.
-    pub agent: &'a [u8],
-    /// The request ID, if the access log needs it.
-    pub id: &'a str,
     /// ISO code of the visitor's country, if it is known.
-    pub country: Option<&'a str>,
-}
-
-/// The parts of a record that are known only once the response has ended.
-pub(crate) struct Completion<'a> {
-    /// See [`Record`] for this and the following fields.
-    pub ended_ms: u64,
-    pub duration: Duration,
-    pub first_byte_time: Duration,
-    pub site: &'a str,
-    pub status: u16,
-    pub bytes: u64,
-    pub is_truncated: bool,
-    pub is_broken: bool,
-    pub outcome: RequestOutcome,
-    pub source: Source,
-    pub detail: &'a str,
     pub country: Option<&'a str>,
 }
 
@@ -194,7 +184,7 @@ impl Records {
         }
         if draft.is_sampled {
             let samples = &self.0.samples;
-            if let Some(site) = self.0.parts.sites.load().compiled_site(record.site) {
+            if let Some(site) = self.0.parts.sites.load().compiled_site(completion.site) {
                 samples.keep(Sample::of(&record, draft, &site.config));
             }
             samples.note(&record);

@@ -271,31 +271,20 @@ impl Draft {
         self.value(2 + at)
     }
 
-    pub(super) fn record<'a>(&'a self, ending: &Completion<'a>) -> Record<'a> {
+    pub(super) fn record<'a>(&'a self, completion: &Completion<'a>) -> Record<'a> {
         let [method, target, id, trace] = self.word_ends;
         Record {
-            ended_ms: ending.ended_ms,
-            duration: ending.duration,
-            first_byte_time: ending.first_byte_time,
             visitor: self.visitor,
             scheme: self.scheme,
             protocol: self.versions.protocol,
             tls: self.versions.tls.map(TlsVersion::name),
-            site: ending.site,
             host: &self.words[trace..],
             method: &self.words[..method],
             target: &self.words[method..target],
-            status: ending.status,
-            bytes: ending.bytes,
-            is_truncated: ending.is_truncated,
-            is_broken: ending.is_broken,
-            outcome: ending.outcome,
-            source: ending.source,
-            detail: ending.detail,
             referer: self.value(0),
             agent: self.value(1),
             id: &self.words[target..id],
-            country: ending.country,
+            completion: *completion,
         }
     }
 

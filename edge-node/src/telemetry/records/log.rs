@@ -93,13 +93,14 @@ impl AccessLog {
 
     /// Writes a line for `record`, unless logging is off for its site or the request is not sampled.
     pub(super) fn write(&self, record: &Record<'_>, draft: &Draft) {
-        let site_sample = self.sites.load().log_share(record.site, record.host);
+        let site = record.completion.site;
+        let site_sample = self.sites.load().log_share(site, record.host);
         if !site_sample.unwrap_or(self.sample).sample() {
             return;
         }
         self.lines.push(|line, second| {
             if self.is_by_site {
-                line.extend_from_slice(record.site.as_bytes());
+                line.extend_from_slice(site.as_bytes());
                 line.push(lines::SITE_END);
             }
             self.format.write(record, draft, second, line);

@@ -87,24 +87,27 @@ struct Hashes {
 impl<'a> Attempt<'a> {
     /// Returns the attempt in a record, if it says anything about what visitors get.
     pub(super) fn of(record: &Record<'a>, weight: u64) -> Option<Self> {
-        let is_own = record.outcome == RequestOutcome::Error;
-        let counts = match record.status {
+        let completion = &record.completion;
+        let is_own = completion.outcome == RequestOutcome::Error;
+        let counts = match completion.status {
             // This node's own redirects, as to HTTPS, work whatever is broken behind them.
             200..400 => !is_own,
-            499 => record.duration >= PATIENCE,
-            status => STATUSES.contains(&status) && !(is_own && INTENDED.contains(&record.detail)),
+            499 => completion.duration >= PATIENCE,
+            status => {
+                STATUSES.contains(&status) && !(is_own && INTENDED.contains(&completion.detail))
+            }
         };
         (counts && !is_robot(record.agent) && record.target.starts_with('/')).then(|| Self {
-            at_ms: record.ended_ms,
-            site: record.site,
+            at_ms: completion.ended_ms,
+            site: completion.site,
             host: record.host,
             path: record.target.split('?').next().unwrap_or_default(),
             is_read: matches!(record.method, "GET" | "HEAD"),
             agent: record.agent,
             address: record.visitor,
-            status: record.status,
-            outcome: record.outcome,
-            is_from_peer: record.source == Source::Peer,
+            status: completion.status,
+            outcome: completion.outcome,
+            is_from_peer: completion.source == Source::Peer,
             has_tls: record.tls.is_some(),
             weight,
         })

@@ -115,20 +115,21 @@ impl Samples {
 
     /// Records a sampled request.
     pub(crate) fn note(&self, record: &Record<'_>) {
+        let completion = &record.completion;
         let every = self.0.every.load(Ordering::Relaxed).max(1);
         if let Some(attempt) = Attempt::of(record, every.into()) {
             locked(&self.0.regressions).record(attempt);
         }
         let path = record.target.split(['?', '#']).next().unwrap_or_default();
-        if record.status >= 500 || record.is_broken {
+        if completion.status >= 500 || completion.is_broken {
             let mut errors = locked(&self.0.server_errors);
             if errors.len() < SITES_MAX {
                 let visitor = VisitorTag::of(record.visitor, record.agent);
-                let spread = errors.entry(record.site.to_owned()).or_default();
+                let spread = errors.entry(completion.site.to_owned()).or_default();
                 // Some applications have all pages under one path, and a form on the home page is not that page.
                 let is_form = record.method == "POST" && record.target == "/";
                 let url = if is_form { "" } else { record.target };
-                spread.record(visitor, UrlTag::of(url), record.ended_ms);
+                spread.record(visitor, UrlTag::of(url), completion.ended_ms);
             }
         }
         let mut url = match record.host {
@@ -139,13 +140,13 @@ impl Samples {
         url.truncate(url.floor_char_boundary(NAME_BYTES_MAX));
         let note = Note {
             requests: every,
-            bytes: record.bytes.saturating_mul(every.into()),
-            status: record.status,
-            site: record.site.to_owned(),
+            bytes: completion.bytes.saturating_mul(every.into()),
+            status: completion.status,
+            site: completion.site.to_owned(),
             url,
             referrer: host_of(record.referer).filter(|host| host != record.host),
-            country: record.country.map(str::to_owned),
-            network: match record.country {
+            country: completion.country.map(str::to_owned),
+            network: match completion.country {
                 Some(_) => None,
                 None => record
                     .visitor
@@ -349,32 +350,35 @@ mod tests {
     use serve::{connection::protocol::Protocol, visitor::Scheme};
 
     use super::*;
+    use crate::telemetry::records::Completion;
     use metrics::RequestOutcome;
 
     fn record<'a>(target: &'a str, status: u16, referer: &'a str) -> Record<'a> {
         Record {
-            ended_ms: 0,
-            duration: Duration::ZERO,
-            first_byte_time: Duration::ZERO,
             visitor: None,
             scheme: Scheme::Https,
             protocol: Protocol::Http11,
             tls: None,
-            site: "shop",
             host: "www.test",
             method: "GET",
             target,
-            status,
-            bytes: 10,
-            is_truncated: false,
-            is_broken: false,
-            outcome: RequestOutcome::Hit,
-            source: Source::Memory,
-            detail: "",
             referer: referer.as_bytes(),
             agent: b"",
             id: "",
-            country: Some("FR"),
+            completion: Completion {
+                ended_ms: 0,
+                duration: Duration::ZERO,
+                first_byte_time: Duration::ZERO,
+                site: "shop",
+                status,
+                bytes: 10,
+                is_truncated: false,
+                is_broken: false,
+                outcome: RequestOutcome::Hit,
+                source: Source::Memory,
+                detail: "",
+                country: Some("FR"),
+            },
         }
     }
 
@@ -440,8 +444,11 @@ mod tests {
         samples.enable();
         for n in 0..200_u8 {
             samples.note(&Record {
-                country: None,
                 visitor: Some([192, 0, n % 2, n].into()),
+                completion: Completion {
+                    country: None,
+                    ..record("/a", 200, "").completion
+                },
                 ..record("/a", 200, "")
             });
         }

@@ -15,7 +15,7 @@ use self::{
     escape::{Escape, push_address, push_number, push_seconds},
     variable::{Variable, describe_errors, field_index, lookup},
 };
-use crate::telemetry::records::{Draft, Record};
+use crate::telemetry::records::{Completion, Draft, Record};
 
 const COMBINED: &str = "$remote_addr - $remote_user [$time_local] \"$request\" $status $body_bytes_sent \
                         \"$http_referer\" \"$http_user_agent\"";
@@ -191,6 +191,7 @@ impl Format {
         second: &mut Second,
         line: &mut Vec<u8>,
     ) {
+        let completion = &record.completion;
         let target = record.target;
         let at = || record.target.find('?');
         let text: &[u8] = match variable {
@@ -200,19 +201,19 @@ impl Format {
             },
             Variable::RemoteUser => b"",
             Variable::TimeLocal => {
-                return line.extend_from_slice(&second.of(record.ended_ms).local);
+                return line.extend_from_slice(&second.of(completion.ended_ms).local);
             }
             Variable::TimeIso8601 => {
-                line.extend_from_slice(&second.of(record.ended_ms).iso8601);
+                line.extend_from_slice(&second.of(completion.ended_ms).iso8601);
                 return line.extend_from_slice(b"+00:00");
             }
             Variable::TimeUtc => {
-                line.extend_from_slice(&second.of(record.ended_ms).iso8601);
+                line.extend_from_slice(&second.of(completion.ended_ms).iso8601);
                 // Writing to memory does not fail.
-                let _ = write!(line, ".{:03}Z", record.ended_ms % 1_000);
+                let _ = write!(line, ".{:03}Z", completion.ended_ms % 1_000);
                 return;
             }
-            Variable::Msec => return push_seconds(record.ended_ms, line),
+            Variable::Msec => return push_seconds(completion.ended_ms, line),
             Variable::Request => return self.request(record, line),
             Variable::RequestMethod => record.method.as_bytes(),
             Variable::RequestUri => target.as_bytes(),
@@ -222,31 +223,31 @@ impl Format {
             Variable::SslProtocol => record.tls.unwrap_or_default().as_bytes(),
             Variable::Scheme => record.scheme.as_str().as_bytes(),
             Variable::Host => record.host.as_bytes(),
-            Variable::Status => return push_number(record.status, line),
-            Variable::BodyBytesSent => return push_number(record.bytes, line),
+            Variable::Status => return push_number(completion.status, line),
+            Variable::BodyBytesSent => return push_number(completion.bytes, line),
             Variable::BytesSent => {
-                return push_number(draft.message_bytes().1 + record.bytes, line);
+                return push_number(draft.message_bytes().1 + completion.bytes, line);
             }
             Variable::RequestLength => return push_number(draft.message_bytes().0, line),
-            Variable::UpstreamAddr => upstream(record).as_bytes(),
-            Variable::UpstreamTime if upstream(record).is_empty() => b"",
-            Variable::RequestCompletion if record.is_truncated => b"",
+            Variable::UpstreamAddr => upstream(completion).as_bytes(),
+            Variable::UpstreamTime if upstream(completion).is_empty() => b"",
+            Variable::RequestCompletion if completion.is_truncated => b"",
             Variable::RequestCompletion => b"OK",
-            Variable::RequestTime => return push_seconds(ms(record.duration), line),
+            Variable::RequestTime => return push_seconds(ms(completion.duration), line),
             Variable::FirstByteTime | Variable::UpstreamTime => {
-                return push_seconds(ms(record.first_byte_time), line);
+                return push_seconds(ms(completion.first_byte_time), line);
             }
             Variable::Referer => record.referer,
             Variable::UserAgent => record.agent,
             Variable::Field(at) => draft.header_value(at),
-            Variable::CacheStatus => cache_status(record.outcome).as_bytes(),
+            Variable::CacheStatus => cache_status(completion.outcome).as_bytes(),
             Variable::RequestId => record.id.as_bytes(),
             Variable::Traceparent => draft.traceparent().as_bytes(),
-            Variable::Site => record.site.as_bytes(),
-            Variable::Country => record.country.unwrap_or_default().as_bytes(),
-            Variable::Outcome => record.outcome.label().as_bytes(),
-            Variable::Source => record.source.label().as_bytes(),
-            Variable::Detail => record.detail.as_bytes(),
+            Variable::Site => completion.site.as_bytes(),
+            Variable::Country => completion.country.unwrap_or_default().as_bytes(),
+            Variable::Outcome => completion.outcome.label().as_bytes(),
+            Variable::Source => completion.source.label().as_bytes(),
+            Variable::Detail => completion.detail.as_bytes(),
             // `$hostname` was replaced by the node's name when the log was opened.
             Variable::Hostname => b"",
         };
@@ -289,10 +290,10 @@ fn split_variable(text: &str) -> (&str, &str) {
 }
 
 /// Returns the upstream that a request was forwarded to, as `Cache-Status` names it; empty if there is none.
-fn upstream<'a>(record: &Record<'a>) -> &'a str {
-    match record.detail.split([':', '-']).next() {
+fn upstream<'a>(completion: &Completion<'a>) -> &'a str {
+    match completion.detail.split([':', '-']).next() {
         Some("origin") => "origin",
-        Some("peer" | "home") => record.detail,
+        Some("peer" | "home") => completion.detail,
         _ => "",
     }
 }

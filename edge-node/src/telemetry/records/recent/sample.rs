@@ -54,25 +54,26 @@ pub(crate) struct Sample {
 impl Sample {
     /// Copies the parts of a request of `site` that may be kept.
     pub(crate) fn of(record: &Record<'_>, draft: &Draft, site: &Site) -> Self {
+        let completion = &record.completion;
         let privacy = site.privacy;
         let (request, response) = draft.header_lines();
         let target = redact::target(record.target);
-        let is_generated = record.outcome == RequestOutcome::Error
-            || record.outcome == RequestOutcome::Pass && record.source == Source::Memory;
+        let is_generated = completion.outcome == RequestOutcome::Error
+            || completion.outcome == RequestOutcome::Pass && completion.source == Source::Memory;
         let rule = draft.refusing_rule;
         let reason = match rule.and_then(|index| site.access.get(usize::from(index))) {
             Some(rule) => rule.hidden().describe(),
-            None if record.detail == "challenge" => {
+            None if completion.detail == "challenge" => {
                 "a challenge, because the origin is overloaded".to_owned()
             }
-            None if is_generated => record.detail.to_owned(),
+            None if is_generated => completion.detail.to_owned(),
             None => String::new(),
         };
         let mut host = redact::printable(record.host.as_bytes(), HOST_BYTES_MAX);
         host.extend(draft.port.map(|port| format!(":{port}")));
         Self {
-            at_ms: record.ended_ms,
-            site: record.site.into(),
+            at_ms: completion.ended_ms,
+            site: completion.site.into(),
             privacy,
             address: (record.visitor).and_then(|address| privacy.client_address.disclosed(address)),
             method: redact::printable(record.method.as_bytes(), METHOD_BYTES_MAX).into(),
@@ -81,15 +82,15 @@ impl Sample {
             is_path_whole: target.split('?').next() == record.target.split('?').next(),
             target: target.into(),
             headers: redact::request_headers(request, privacy).into(),
-            status: record.status,
+            status: completion.status,
             response_headers: redact::response_headers(response, privacy).into(),
-            outcome: record.outcome,
+            outcome: completion.outcome,
             is_generated,
             rule,
             reason: redact::printable(reason.as_bytes(), REASON_BYTES_MAX).into(),
-            wait_ms: record.first_byte_time.as_millis() as u64,
-            duration_ms: record.duration.as_millis() as u64,
-            bytes: record.bytes,
+            wait_ms: completion.first_byte_time.as_millis() as u64,
+            duration_ms: completion.duration.as_millis() as u64,
+            bytes: completion.bytes,
         }
     }
 

@@ -6,29 +6,31 @@ use crate::telemetry::records::draft::FIELDS_MAX;
 
 fn record() -> Record<'static> {
     Record {
-        // Thursday, 24 December 2026, 06:45:01.042
-        ended_ms: 1_798_094_701_042,
-        duration: Duration::from_millis(1_234),
-        first_byte_time: Duration::from_micros(5_999),
         visitor: Some([203, 0, 113, 9].into()),
         scheme: Scheme::Https,
         protocol: Protocol::Http2,
         tls: Some("TLSv1.3"),
-        site: "shop",
         host: "shop.test",
         method: "GET",
         target: "/a?b=c&d",
-        status: 200,
-        bytes: 5_120,
-        is_truncated: false,
-        is_broken: false,
-        outcome: RequestOutcome::Hit,
-        source: Source::Memory,
-        detail: "",
         referer: b"https://www.test/",
         agent: b"Mozilla/5.0 (X11)",
         id: "0af7651916cd43dd8448eb211c80319c",
-        country: Some("DE"),
+        completion: Completion {
+            // Thursday, 24 December 2026, 06:45:01.042
+            ended_ms: 1_798_094_701_042,
+            duration: Duration::from_millis(1_234),
+            first_byte_time: Duration::from_micros(5_999),
+            site: "shop",
+            status: 200,
+            bytes: 5_120,
+            is_truncated: false,
+            is_broken: false,
+            outcome: RequestOutcome::Hit,
+            source: Source::Memory,
+            detail: "",
+            country: Some("DE"),
+        },
     }
 }
 
@@ -59,8 +61,11 @@ fn the_combined_format_matches_apache_and_nginx() {
     let unread = Record {
         method: "",
         target: "",
-        status: 400,
         visitor: None,
+        completion: Completion {
+            status: 400,
+            ..record().completion
+        },
         ..record()
     };
     assert!(line("combined", &unread).starts_with("- - - [24/Dec/2026:06:45:01 +0000] \"-\" 400 "));
@@ -104,9 +109,12 @@ fn each_variable_has_its_value() {
         assert_eq!(line(template, &record()), expected, "{template}");
     }
     let cut = Record {
-        is_truncated: true,
-        outcome: RequestOutcome::Aborted,
         target: "*",
+        completion: Completion {
+            is_truncated: true,
+            outcome: RequestOutcome::Aborted,
+            ..record().completion
+        },
         ..record()
     };
     let expected = "- - * -";
