@@ -209,10 +209,11 @@ impl App {
 
     /// Returns a function that lists operator warnings about a site, and the certificates and tunnels that it needs.
     fn site_warnings(&self) -> impl Fn(&Site) -> Vec<String> + use<> {
-        let environment = self.certificate_context(&self.topology());
+        let topology = self.topology();
+        let environment = self.certificate_context(&topology);
         let certificates = self.certificates.snapshot();
         let trust = self.trust.snapshot();
-        let others = problems::other_stores(self, &self.topology());
+        let others = problems::other_stores(self, &topology);
         move |site: &Site| {
             let mut warnings = site.warnings();
             warnings.extend(others.first().map(|other| {
@@ -242,8 +243,7 @@ impl App {
     /// Returns the live edges, each with the address of its peer listener.
     fn live_edges(&self) -> Vec<(NodeId, String)> {
         let topology = self.topology();
-        let nodes = topology.live_nodes().map(|placed| placed.node);
-        let edges = nodes.filter(|node| node.role == Role::Edge && !node.peer.is_empty());
+        let edges = topology.live_edges().filter(|node| !node.peer.is_empty());
         edges
             .map(|node| (node.id.clone(), node.peer.clone()))
             .collect()

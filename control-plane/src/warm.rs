@@ -447,10 +447,9 @@ fn forget_oldest(jobs: &mut BTreeMap<String, Arc<Record>>) -> Vec<String> {
 }
 
 /// Returns the address of the peer listener of `node`, if the node is ready.
-fn address(topology: &Topology, node: &NodeId) -> Option<String> {
-    let placed = topology.live_node(node)?;
-    (placed.node.phase == Phase::Ready && !placed.node.peer.is_empty())
-        .then(|| placed.node.peer.clone())
+fn address(topology: &Topology, id: &NodeId) -> Option<String> {
+    let node = topology.live_node(id)?;
+    (node.phase == Phase::Ready && !node.peer.is_empty()).then(|| node.peer.clone())
 }
 
 fn job_file(id: &str) -> String {

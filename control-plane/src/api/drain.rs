@@ -65,10 +65,10 @@ async fn change(
     };
     let node: NodeId = id.parse().map_err(|_| unknown())?;
     let topology = app.topology();
-    let placed = topology
+    let edge = topology
         .live_node(&node)
-        .filter(|placed| placed.node.role == Role::Edge);
-    let address = placed.ok_or_else(unknown)?.node.peer.clone();
+        .filter(|live| live.role == Role::Edge);
+    let address = &edge.ok_or_else(unknown)?.peer;
     let result = timeout(
         EDGE_TIMEOUT.get(),
         send_drain(&app.edges, &node, &address, drained),
@@ -90,14 +90,14 @@ async fn change(
     let entry = Entry::new(now_ms, &caller.name, "edge", action, node.as_str());
     app.journal.add(entry).await;
     wait_for_gossip(&app, |topology| {
-        let placed = topology.live_node(&node);
-        placed.is_none_or(|placed| placed.node.drained == drained)
+        let edge = topology.live_node(&node);
+        edge.is_none_or(|edge| edge.drained == drained)
     })
     .await;
-    let topology = app.topology();
-    let is_any_ready = topology
+    let is_any_ready = app
+        .topology()
         .live_nodes()
-        .any(|placed| placed.node.is_serving_edge());
+        .any(|node| node.is_serving_edge());
     let warning = "no edge is ready: steering and load balancers have no edge to send visitors to";
     Ok(Json(DrainResponse {
         node,

@@ -236,7 +236,7 @@ fn control_planes(
     me: &NodeId,
     count_max: usize,
 ) -> Vec<String> {
-    let nodes = topology.live_nodes().map(|placed| placed.node);
+    let nodes = topology.live_nodes();
     let is_trusted = |node: &NodeInfo| node.id == *me || trust.lists_node(node);
     let controls = nodes.filter(|node| is_trusted(node) && !node.http.is_empty());
     let mut controls: Vec<_> = controls.collect();
@@ -399,8 +399,9 @@ async fn admit_machine(
     wait_for_rotation(app).await?;
     let topology = app.topology();
     let is_live = |id: &NodeId| {
-        let placed = topology.live_node(id);
-        placed.is_some_and(|placed| placed.node.key != Some(*key))
+        topology
+            .live_node(id)
+            .is_some_and(|live| live.key != Some(*key))
     };
     if is_live(&node) {
         return Err(name_taken(&node, is_live));
@@ -493,7 +494,7 @@ fn is_invited_again(trust: &Trust, node: &NodeId, invited_at: u64) -> bool {
 
 /// Returns the gossip addresses of live nodes: this control plane, then other control planes, then edges.
 fn seeds(topology: &Topology, me: &NodeId) -> Vec<String> {
-    let mut nodes: Vec<_> = topology.live_nodes().map(|placed| placed.node).collect();
+    let mut nodes: Vec<_> = topology.live_nodes().collect();
     nodes.retain(|node| !node.gossip.is_empty() && !node.is_leaving());
     nodes.sort_by_key(|node| (node.id != *me, node.role != Role::Control));
     let seeds = nodes.into_iter().map(|node| node.gossip.clone());
@@ -570,7 +571,7 @@ mod tests {
         let me = "d".parse().unwrap();
         let order = ["d:7946", "b:7946", "poser:7946", "a:7946", "c:7946"];
         assert_eq!(seeds(&topology, &me), order);
-        let b = topology.live_node(&"b".parse().unwrap()).unwrap().node;
+        let b = topology.live_node(&"b".parse().unwrap()).unwrap();
         let trust = Trust {
             control_planes: vec![ControlPlane {
                 node: b.id.clone(),

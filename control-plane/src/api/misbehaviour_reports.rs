@@ -9,7 +9,7 @@ use axum::{
     http::{HeaderMap, Method, StatusCode},
 };
 use futures_util::future::join_all;
-use membership::node::{NodeId, NodeInfo, Role};
+use membership::node::{NodeId, NodeInfo};
 use object::{
     audit::OriginResponse,
     manifest::{
@@ -78,11 +78,8 @@ async fn receive(
     let refused = |status, reason: &str| Err(ApiError::new(status, reason));
     let topology = app.topology();
     let now_ms = app.clock.unix_ms();
-    let accuser = caller.node().filter(|node| {
-        let placed = topology.live_node(node);
-        placed.is_some_and(|placed| placed.node.role == Role::Edge)
-    });
-    let Some(accuser) = accuser else {
+    let is_live_edge = |id: &NodeId| topology.live_edges().any(|edge| edge.id == *id);
+    let Some(accuser) = caller.node().filter(is_live_edge) else {
         return refused(
             StatusCode::FORBIDDEN,
             "only live edges can report other nodes",
@@ -147,16 +144,14 @@ async fn investigate(
     let found = collect_evidence(&app, [&accuser, accused], &target).await;
     let trust = app.trust.snapshot();
     let topology = app.topology();
-    let live = topology
-        .live_nodes()
-        .filter(|placed| placed.node.role == Role::Edge);
+
     let decision = decide(&Case {
         claimed: &claimed,
         fetched_ms: manifest.fetched_at,
         is_signed: author.is_some_and(|author| is_signed(&app, &accusation, &manifest, &author)),
         accuser_response: seen,
         witness_responses: &found,
-        edges: live.count() + trust.quarantined.len(),
+        edges: topology.live_edges().count() + trust.quarantined.len(),
         quarantined: trust.quarantined.len(),
     });
     app.metrics.count_misbehaviour_report(decision.label());
@@ -218,8 +213,8 @@ fn is_signed(
     author: &Author,
 ) -> bool {
     let topology = app.topology();
-    let placed = topology.live_node(&accusation.accused);
-    let key = placed.and_then(|placed| placed.node.key);
+    let accused = topology.live_node(&accusation.accused);
+    let key = accused.and_then(|node| node.key);
     [&author.by, &manifest.fetched_by] == [&accusation.accused; 2]
         && author.matches_headers(manifest)
         && key.is_some_and(|key| has_signed(&key, accusation.target.key, manifest, author))
@@ -230,7 +225,7 @@ fn others<'a>(
     topology: &'a Topology,
     parties: [&'a NodeId; 2],
 ) -> impl Iterator<Item = &'a NodeInfo> {
-    let edges = topology.live_nodes().map(|placed| placed.node);
+    let edges = topology.live_nodes();
     edges.filter(move |node| node.is_serving_edge() && !parties.contains(&&node.id))
 }
 

@@ -237,8 +237,7 @@ pub(super) fn node_list(app: &App) -> Nodes {
         .filter_map(|(node, health)| Some((&node.status.id, health.version.split(' ').next()?)))
         .collect();
     let node = |status: NodeStatus| {
-        let placed = topology.live_node(&status.id);
-        let node = placed.as_ref().map(|placed| placed.node);
+        let node = topology.live_node(&status.id);
         let behind = node.map_or(0, |node| overdue_purges(app, node).0);
         let mut details = NodeDetails::new(&status, node, machines.remove(&status.id), behind);
         let version = versions.get(&status.id);
@@ -369,7 +368,6 @@ async fn join(
     // List only trusted control planes: in gossip, any member can claim to be one.
     let controls = topology
         .live_nodes()
-        .map(|placed| placed.node)
         .filter(|node| trust.lists_node(node) && node.id != app.config.id && !node.http.is_empty());
     let joined = JoinResponse {
         node: app.config.id.clone(),

@@ -164,8 +164,7 @@ async fn gather_facts(
     let reports = reports.unwrap_or_default();
     let traffic = recent_traffic(app, now_ms).await;
     let trust = app.trust.snapshot();
-    let mut untrusted = BTreeSet::from_iter(trust.revoked.iter().map(|one| one.node.clone()));
-    untrusted.extend(trust.quarantined.iter().map(|one| one.node.clone()));
+    let untrusted = BTreeSet::from_iter(trust.untrusted().cloned());
     let is_trusted = |node: &NodeId| !untrusted.contains(node);
     // Read the node list after querying the edges, so that edges that have left meanwhile are not reported as failing.
     let topology = app.topology();
@@ -221,7 +220,7 @@ async fn gather_facts(
 /// Returns the live control planes with another purge log. All that share a store have the same.
 pub(super) fn other_stores(app: &App, topology: &Topology) -> Vec<NodeId> {
     let own = app.purge_log.end().log;
-    let nodes = topology.live_nodes().map(|placed| placed.node);
+    let nodes = topology.live_nodes();
     let others = nodes.filter(|node| node.role == Role::Control && node.id != app.config.id);
     others
         .filter(|node| own != 0 && ![0, own].contains(&node.purged.log))
@@ -292,8 +291,7 @@ fn nodes(
             used: machine.disk_used,
             total: machine.disk_of,
         });
-        let placed = topology.live_node(&status.id);
-        let node = placed.as_ref().map(|placed| placed.node);
+        let node = topology.live_node(&status.id);
         let (count, since) = node.map_or((0, None), |node| overdue_purges(app, node));
         NodeFacts {
             started_at: node.map_or(0, |node| node.generation),
@@ -362,9 +360,9 @@ fn probing_edges(trigger: Trigger, number: usize, sites: usize) -> usize {
 /// respond.
 async fn healths(app: &App, probing_edges: usize) -> BTreeMap<NodeId, Health> {
     let topology = app.topology();
-    let edges = topology.live_nodes().map(|placed| placed.node);
-    let edges =
-        edges.filter(|node| node.role == Role::Edge && !node.is_leaving() && !node.peer.is_empty());
+    let edges = topology
+        .live_edges()
+        .filter(|node| !node.is_leaving() && !node.peer.is_empty());
     let edges: BTreeMap<_, _> = edges
         .map(|node| (node.id.clone(), node.peer.clone()))
         .collect();

@@ -70,10 +70,11 @@ async fn peers(
     let id: NodeId = node.parse().map_err(|e| ApiError::parameter("node", e))?;
     let topology = app.topology();
     let me = topology
-        .live_node(&id)
+        .placed_nodes()
+        .find(|placed| placed.node.id == id)
         .ok_or_else(|| ApiError::not_found(format!("no node {id} is alive")))?;
     let response = PeersResponse {
-        peers: rank::peers_for(&me, topology.live_nodes(), limit),
+        peers: rank::peers_for(&me, topology.placed_nodes(), limit),
         node: id,
         generated_at: app.clock.unix_ms(),
         ttl_s: TTL_S,
@@ -98,7 +99,7 @@ async fn edges(
         region: &client_location.region,
         is_public: !settings::network::is_private(client.to_canonical()),
     };
-    let edges = rank::edges_for(vantage, app.topology().live_nodes(), limit);
+    let edges = rank::edges_for(vantage, app.topology().placed_nodes(), limit);
     Ok(Json(EdgesResponse {
         client: client.to_string(),
         location: client_location.location,

@@ -154,11 +154,11 @@ async fn adopt(State(app): State<Arc<App>>) -> Result<Json<Refusals>, ApiError> 
     // A control plane that has moved with its data directory still has its key.
     let key = predecessor.as_ref().unwrap_or_else(|| edges.links.key());
     let nodes = topology.live_nodes();
-    let planes = nodes.filter(|one| trust.lists_node(one.node));
+    let planes = nodes.filter(|one| trust.lists_node(one));
     let me = topology.live_node(&app.config.id);
     let body = &json(&Adoption {
-        urls: planes.map(|one| one.node.http.clone()).collect(),
-        seed: me.map(|me| me.node.gossip.clone()).unwrap_or_default(),
+        urls: planes.map(|one| one.http.clone()).collect(),
+        seed: me.map(|me| me.gossip.clone()).unwrap_or_default(),
         signature: key.sign(&Adoption::claim(&edges.links.key().public())),
     });
     let known = app.known_edges.current(&topology).into_iter();

@@ -108,7 +108,7 @@ fn redirect(
         is_public: !settings::network::is_private(client.address.to_canonical()),
     };
     let atlas = app.topology();
-    let nodes = atlas.live_nodes();
+    let nodes = atlas.placed_nodes();
     let nodes = nodes.filter(|placed| !is_https || placed.node.https_url().is_some());
     let mut ranked = rank::edges_for(vantage, nodes, CANDIDATES_MAX);
     let is_any_ready = !ranked.is_empty();

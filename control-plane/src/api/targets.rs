@@ -9,7 +9,7 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use membership::node::{NodeId, NodeInfo, Role};
+use membership::node::{NodeInfo, Role};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 use settings::host::{strip_brackets, without_port};
@@ -68,20 +68,17 @@ async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Json<Vec<Value
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
     let own_address = own_address.unwrap_or_default();
-    let find = |id: &NodeId| {
-        topology
-            .nodes()
-            .map(|(node, _)| node)
-            .find(|node| node.id == *id)
-    };
-    let own_machine = find(&app.config.id).filter(|_| is_loopback(own_address));
+
+    let own_machine = topology
+        .node(&app.config.id)
+        .filter(|_| is_loopback(own_address));
     let is_beside_client = |edge: &NodeInfo| {
         own_machine.is_some_and(|me| without_port(&me.gossip) == without_port(&edge.gossip))
     };
     let nodes = statuses(&app, &topology).into_iter();
     let edges = nodes.filter(|node| node.role == Role::Edge && !node.peer.is_empty());
     let targets = edges.map(|edge| {
-        let node = find(&edge.id);
+        let node = topology.node(&edge.id);
         let admin = node.and_then(|node| node.admin);
         match scrape_address(&edge.peer, admin, node.is_some_and(is_beside_client)) {
             Some(address) => json!({"labels": {"instance": edge.id}, "targets": [address]}),

@@ -135,10 +135,7 @@ async fn revoke(
     }
     let topology = app.topology();
     // Include nodes that are down, such as a stolen machine. After ten minutes, gossip has forgotten their details.
-    let info = topology
-        .nodes()
-        .map(|(info, _)| info)
-        .find(|info| info.id == node);
+    let info = topology.node(&node);
     let mut warnings = Vec::new();
     if info.is_none_or(|info| !info.https.is_empty()) {
         warnings.push(format!(
@@ -254,9 +251,8 @@ fn has_other_control_planes(app: &App) -> bool {
     let topology = app.topology();
     let mut others = topology
         .live_nodes()
-        .filter(|placed| placed.node.id != app.config.id);
-    others.any(|placed| placed.node.role == Role::Control)
-        || app.trust.has_moved_on(&app.config.secret)
+        .filter(|node| node.id != app.config.id);
+    others.any(|node| node.role == Role::Control) || app.trust.has_moved_on(&app.config.secret)
 }
 
 /// Finds a node that is alive, was recently alive, is a known edge, or is revoked or quarantined. `hint` is appended to the error.
@@ -270,9 +266,7 @@ fn find_node(app: &App, id: &str, hint: &str) -> Result<NodeId, ApiError> {
         .map(|(node, _)| &node.id)
         .chain(known.keys())
         .chain(stopped.keys());
-    let listed = trust.revoked.iter().map(|one| &one.node);
-    let listed = listed.chain(trust.quarantined.iter().map(|one| &one.node));
-    let all: BTreeSet<&NodeId> = alive.chain(listed).collect();
+    let all: BTreeSet<&NodeId> = alive.chain(trust.untrusted()).collect();
     let found = all.iter().find(|known| known.as_str() == id);
     found.map(|known| NodeId::clone(known)).ok_or_else(|| {
         let names: Vec<_> = all.iter().take(NAMED_MAX).map(|id| id.as_str()).collect();

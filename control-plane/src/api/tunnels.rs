@@ -153,11 +153,7 @@ async fn create(
 fn new_token(app: &App, name: String) -> Result<TunnelToken, String> {
     let topology = app.topology();
     let is_older = |node: &&NodeInfo| node.role == Role::Control && node.site_keys < TUNNELS_SINCE;
-    if let Some(older) = topology
-        .live_nodes()
-        .map(|placed| placed.node)
-        .find(is_older)
-    {
+    if let Some(older) = topology.live_nodes().find(is_older) {
         let id = &older.id;
         return Err(format!(
             "the control plane {id} is too old to keep tunnels: upgrade it first"

@@ -214,7 +214,7 @@ impl AcmeChallenges for ClusterChallenges {
                 || (node.certificates_version == 0 && node.https.is_empty())
         };
         let is_served = |topology: &Arc<Topology>| match kind {
-            ChallengeKind::Http => topology.live_nodes().all(|placed| has_token(placed.node)),
+            ChallengeKind::Http => topology.live_nodes().all(has_token),
             ChallengeKind::Dns => topology
                 .name_servers()
                 .all(|server| server.steering.zone_version >= version),

@@ -128,7 +128,7 @@ impl Announcer {
 
     fn is_responsible(&self, problem: &Problem) -> bool {
         let topology = self.topology.borrow();
-        let live = topology.live_nodes().map(|placed| placed.node);
+        let live = topology.live_nodes();
         let mut planes = live.filter(|node| node.role != Role::Edge);
         problem.place.as_deref() == Some(self.me.as_str()) || planes.all(|node| node.id >= self.me)
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use membership::node::{NodeId, Role};
+use membership::node::NodeId;
 use runtime::clock::Clock;
 use tokio::{sync::watch, time::Instant};
 use wire::Trust;
@@ -53,9 +53,7 @@ impl Journal {
 }
 
 fn live_edges(topology: &Topology) -> LiveEdges {
-    let nodes = topology.live_nodes().map(|placed| placed.node);
-    let edges = nodes.filter(|node| node.role == Role::Edge);
-    let seen = edges.map(|node| {
+    let seen = topology.live_edges().map(|node| {
         let seen = LiveEdge {
             generation: node.generation,
             is_leaving: node.is_leaving(),

@@ -80,28 +80,37 @@ impl Topology {
     }
 
     /// Returns the live node with this ID.
-    pub(crate) fn live_node(&self, id: &NodeId) -> Option<PlacedNode<'_>> {
-        self.live.get(id).map(LocatedNode::placed)
+    pub(crate) fn live_node(&self, id: &NodeId) -> Option<&NodeInfo> {
+        Some(&self.live.get(id)?.node)
     }
 
     /// Returns all live nodes.
-    pub(crate) fn live_nodes(&self) -> impl Iterator<Item = PlacedNode<'_>> {
+    pub(crate) fn live_nodes(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.live.values().map(|located| &*located.node)
+    }
+
+    /// Returns all live nodes with their locations, for ranking.
+    pub(crate) fn placed_nodes(&self) -> impl Iterator<Item = PlacedNode<'_>> {
         self.live.values().map(LocatedNode::placed)
+    }
+
+    /// Returns the live or recently departed node with this ID.
+    pub(crate) fn node(&self, id: &NodeId) -> Option<&NodeInfo> {
+        let mut nodes = self.nodes().map(|(node, _)| node);
+        nodes.find(|node| node.id == *id)
     }
 
     /// Returns the live edges.
     pub(crate) fn live_edges(&self) -> impl Iterator<Item = &NodeInfo> {
-        self.live
-            .values()
-            .map(|located| &*located.node)
-            .filter(|node| node.role == Role::Edge)
+        self.live_nodes().filter(|node| node.role == Role::Edge)
     }
 
     /// Returns the live nodes that may lack a site's [required key](site::Site::required_key), with their
     /// generation of site keys.
     pub(crate) fn lacking_site_keys(&self) -> BTreeMap<NodeId, (Role, u32)> {
-        let nodes = self.live.values().map(|located| &*located.node);
-        let older = nodes.filter(|node| node.site_keys < site::keys::newest_generation());
+        let older = self
+            .live_nodes()
+            .filter(|node| node.site_keys < site::keys::newest_generation());
         older
             .map(|node| (node.id.clone(), (node.role, node.site_keys)))
             .collect()
@@ -115,7 +124,7 @@ impl Topology {
 
     /// Returns all live and recently departed nodes, each with whether it is alive.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (&NodeInfo, bool)> {
-        let alive = self.live.values().map(|located| (&*located.node, true));
+        let alive = self.live_nodes().map(|node| (node, true));
         alive.chain((self.departed.iter()).map(|located| (&*located.node, false)))
     }
 
@@ -134,7 +143,7 @@ impl Topology {
 
     /// Returns the URLs at which live nodes serve visitors over HTTPS.
     pub(crate) fn https_urls(&self) -> BTreeSet<String> {
-        let urls = self.live.values().map(|l| &l.node.https);
+        let urls = self.live_nodes().map(|node| &node.https);
         urls.filter(|url| !url.is_empty()).cloned().collect()
     }
 
@@ -156,10 +165,7 @@ impl Topology {
 
     /// Returns the number of nodes in each state.
     pub(crate) fn states(&self) -> [(&'static str, usize); 4] {
-        let alive = |phase| {
-            let nodes = self.live.values();
-            nodes.filter(|l| l.node.phase == phase).count()
-        };
+        let alive = |phase| self.live_nodes().filter(|node| node.phase == phase).count();
         [
             ("ready", alive(Phase::Ready)),
             ("starting", alive(Phase::Starting)),
@@ -430,7 +436,7 @@ mod tests {
             (
                 source.to_owned(),
                 status.region,
-                topology.live_nodes().next().unwrap().point,
+                topology.placed_nodes().next().unwrap().point,
             )
         };
         let here = GeoPoint::new(5.0, 6.0);

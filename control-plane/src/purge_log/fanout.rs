@@ -137,7 +137,7 @@ impl Fanout {
             ..Gossip::default()
         };
         let mut targets = BTreeMap::new();
-        for node in topology.live_nodes().map(|placed| placed.node) {
+        for node in topology.live_nodes() {
             // Any member can forge gossip, so use the gossiped purge log position only for nodes without their own key.
             // The others report their position when they fetch the log.
             if node.key.is_none() {

@@ -214,12 +214,11 @@ impl Delivery {
         peer: &LinkPeer,
         message: &Bytes,
     ) -> Result<(String, StatusCode, String), String> {
-        let at = {
-            let topology = self.topology.borrow();
-            let mut nodes = topology.nodes();
-            let node = nodes.find(|(node, _)| node.id == peer.id);
-            node.map(|(node, _)| node.peer.clone())
-        };
+        let at = self
+            .topology
+            .borrow()
+            .node(&peer.id)
+            .map(|node| node.peer.clone());
         let at = at.ok_or("it is no longer in gossip")?;
         let mut connection = self
             .edges

@@ -436,10 +436,8 @@ impl Rotation {
         };
         let mut topology = self.topology.clone();
         let have = |topology: &Arc<Topology>| {
-            let mut edges = topology
-                .live_nodes()
-                .filter(|placed| placed.node.is_serving_edge());
-            edges.all(|placed| placed.node.sites_version >= version)
+            let mut edges = topology.live_nodes().filter(|node| node.is_serving_edge());
+            edges.all(|edge| edge.sites_version >= version)
         };
         if timeout(SITES_TIMEOUT, topology.wait_for(have))
             .await
@@ -548,10 +546,7 @@ fn newcomers(
     joined: &[NodeId],
     change: &SecretRotation,
 ) -> BTreeMap<NodeId, StepFailure> {
-    let edges = topology
-        .live_nodes()
-        .filter(|placed| placed.node.role == Role::Edge);
-    let edges = edges.map(|placed| &placed.node.id).chain(joined);
+    let edges = topology.live_edges().map(|edge| &edge.id).chain(joined);
     let new = edges.filter(|id| !change.edges.contains_key(*id));
     let why = || StepFailure::Gone("it joined while the secret was being rotated".to_owned());
     new.map(|id| (id.clone(), why())).collect()

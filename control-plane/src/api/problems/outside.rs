@@ -38,7 +38,7 @@ pub(super) async fn check(
     let chosen = rounds.next_hosts(&wanted, topology.live_edges().count(), trigger);
     if !wanted.is_empty() {
         let nodes = topology.live_nodes();
-        let hosts = nodes.flat_map(|placed| reachable_hosts(placed.node, any_host(sites)));
+        let hosts = nodes.flat_map(|node| reachable_hosts(node, any_host(sites)));
         wanted.extend(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
     }
     let origins = sites.iter().flat_map(|site| site.all_origins());
@@ -71,8 +71,7 @@ fn targets(app: &App, addresses: Addresses) -> Targets {
         let all = literal.chain(resolved.flatten().copied());
         (Arc::new(node.clone()), all.collect())
     };
-    let nodes = topology.live_nodes().map(|placed| placed.node);
-    let mut nodes: Vec<_> = nodes.map(with_addresses).collect();
+    let mut nodes: Vec<_> = topology.live_nodes().map(with_addresses).collect();
     nodes.sort_by_key(|(node, _)| node.role != Role::Edge);
     Targets {
         sites,

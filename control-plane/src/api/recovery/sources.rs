@@ -94,7 +94,7 @@ pub(super) async fn collect(
     let lost_before_ms = if store.is_rolled_back() || store.is_none() {
         app.topology()
             .live_node(&app.config.id)
-            .map_or(u64::MAX, |me| me.node.generation)
+            .map_or(u64::MAX, |me| me.generation)
     } else {
         store.created_ms()
     };
