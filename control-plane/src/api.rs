@@ -263,7 +263,7 @@ impl App {
     async fn query_slot(&self) -> Result<SemaphorePermit<'_>, ApiError> {
         let reason = "this control plane is shutting down";
         let slot = self.requests.explain_slots.acquire().await;
-        slot.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+        slot.map_err(|_| ApiError::unavailable(reason))
     }
 
     /// Checks whether a request in the name of `node` really comes from that node, and not from another member.
@@ -448,9 +448,7 @@ async fn apply_policy(
 /// Responds with 503 if the handler takes too long.
 async fn respond_within(limit: TimeLimit, request: Request, next: Next) -> Response {
     let response = timeout(limit.get(), next.run(request)).await;
-    response.unwrap_or_else(|_| {
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "timed out").into_response()
-    })
+    response.unwrap_or_else(|_| ApiError::unavailable("timed out").into_response())
 }
 
 #[cfg(test)]

@@ -349,7 +349,7 @@ pub(super) fn error_response(error: &AccessError) -> Response {
         AccessError::SessionEnded => (StatusCode::UNAUTHORIZED, "cookie", ""),
         AccessError::NotANode(_) => (StatusCode::UNAUTHORIZED, MAC_HEADER, ""),
         AccessError::Busy => {
-            return ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error).into_response();
+            return ApiError::unavailable(error).into_response();
         }
         AccessError::LocalOnly => {
             return ApiError::new(StatusCode::FORBIDDEN, error).into_response();

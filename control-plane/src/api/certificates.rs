@@ -250,11 +250,11 @@ async fn read(body: &[u8]) -> Result<Certificate, ApiError> {
     let put: CertificatePut = settings::from_json(from_json(body)?)?;
     // A large key takes some milliseconds to parse.
     let read = blocking(move || Certificate::read(&put.certificate, &put.key)).await?;
-    read.map_err(|bad| invalid_field(("certificate", bad.to_string())))
+    read.map_err(|bad| ApiError::invalid_field("certificate", bad))
 }
 
 fn invalid_field((field, reason): (&str, String)) -> ApiError {
-    ApiError::field(StatusCode::UNPROCESSABLE_ENTITY, field, reason)
+    ApiError::invalid_field(field, reason)
 }
 
 async fn remove(
@@ -276,7 +276,7 @@ async fn remove(
                     "the certificate is in use by {}: change their `tls` or `client_certificate` first",
                     users.join(", ")
                 );
-                return Err(ApiError::new(StatusCode::CONFLICT, reason));
+                return Err(ApiError::conflict(reason));
             }
         }
         _ => warnings.push("sites that still need it get a new one immediately".to_owned()),
@@ -315,7 +315,7 @@ async fn renew(
         _ => None,
     };
     if let Some(conflict) = conflict {
-        return Err(ApiError::new(StatusCode::CONFLICT, conflict));
+        return Err(ApiError::conflict(conflict));
     }
     app.certificates
         .renew(&id, &author(&caller, &headers))

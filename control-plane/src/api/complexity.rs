@@ -83,7 +83,7 @@ pub(super) fn check_toml(text: &str) -> Result<(), ApiError> {
             let reason = format!(
                 "tables nest more than {LEVELS_MAX} deep: check for a missing }} or quotation mark"
             );
-            return Err(ApiError::new(StatusCode::BAD_REQUEST, reason));
+            return Err(ApiError::bad_request(reason));
         }
     }
     Ok(())

@@ -201,7 +201,7 @@ async fn explain(
     let reason = "no name server responds: `control-plane dns` shows how to set one up";
     explanation
         .map(Json)
-        .ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+        .ok_or_else(|| ApiError::unavailable(reason))
 }
 
 /// Returns the value of the only parameter that is allowed.

@@ -3,11 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    extract::State,
-    http::{Method, StatusCode},
-};
+use axum::{Json, extract::State, http::Method};
 use membership::node::{NodeId, Role};
 use runtime::timer::TimeLimit;
 use tokio::time::timeout;
@@ -77,12 +73,12 @@ async fn change(
     let result = result.unwrap_or_else(|_| Err(format!("no response within {EDGE_TIMEOUT:?}")));
     let is_drained = result.map_err(|error| {
         let reason = format!("{node} is unchanged: {error}");
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+        ApiError::unavailable(reason)
     })?;
     if is_drained != drained {
         let reason =
             format!("{node} is shutting down, so it cannot be drained or put back in service");
-        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+        return Err(ApiError::conflict(reason));
     }
     info!(by = caller.name, %node, drained, "edge drain state changed");
     let action = if drained { "drained" } else { "took back" };

@@ -79,7 +79,8 @@ async fn handle(
         Err(denied) => return Err(ApiError::new(StatusCode::FORBIDDEN, denied)),
     };
     let body = to_bytes(body, bytes_max).await;
-    let body = body.map_err(|_| bad("the encrypted request is too large or truncated"))?;
+    let body =
+        body.map_err(|_| ApiError::bad_request("the encrypted request is too large or truncated"))?;
     let secret = app.config.secret.clone();
     // Envelopes and responses of several megabytes would block a runtime thread for too long.
     let opened = blocking(move || {
@@ -87,7 +88,8 @@ async fn handle(
         envelope::open_request(&secret, text)
     });
     let opened = opened.await?;
-    let (exchange, request) = opened.ok_or_else(|| bad("cannot decrypt the request"))?;
+    let (exchange, request) =
+        opened.ok_or_else(|| ApiError::bad_request("cannot decrypt the request"))?;
 
     let mut request = request.map(Body::from);
     *request.extensions_mut() = head.extensions;
@@ -107,19 +109,16 @@ async fn seal(
 ) -> Result<Response, ApiError> {
     let (response_parts, body) = response.into_parts();
     let body = to_bytes(body, SITES_BYTES_MAX).await;
-    let body = body.map_err(|_| bad("the response is too large to encrypt"))?;
+    let body = body.map_err(|_| ApiError::bad_request("the response is too large to encrypt"))?;
     let sealed = blocking(move || {
         let sealed = envelope::seal_response(&exchange, &response_parts, &body)?;
         Some(app.signed_response(&uri, Bytes::from(sealed)))
     });
     let sealed = sealed.await?;
-    let mut response =
-        sealed.ok_or_else(|| bad("the encrypted request has no key for the response"))?;
+    let mut response = sealed.ok_or_else(|| {
+        ApiError::bad_request("the encrypted request has no key for the response")
+    })?;
     let text = HeaderValue::from_static("text/plain");
     response.headers_mut().insert(CONTENT_TYPE, text);
     Ok(response)
-}
-
-fn bad(reason: &str) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, reason)
 }

@@ -59,6 +59,26 @@ impl ApiError {
         self
     }
 
+    /// Creates a 422 error for a field whose value is invalid.
+    pub(crate) fn invalid_field(field: &str, reason: impl ToString) -> Self {
+        Self::field(StatusCode::UNPROCESSABLE_ENTITY, field, reason)
+    }
+
+    /// Creates a 400 error that does not refer to a field.
+    pub(crate) fn bad_request(reason: impl ToString) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, reason)
+    }
+
+    /// Creates a 409 error.
+    pub(crate) fn conflict(reason: impl ToString) -> Self {
+        Self::new(StatusCode::CONFLICT, reason)
+    }
+
+    /// Creates a 503 error.
+    pub(crate) fn unavailable(reason: impl ToString) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+    }
+
     /// Creates a 404 error.
     pub(crate) fn not_found(reason: impl ToString) -> Self {
         Self::new(StatusCode::NOT_FOUND, reason)

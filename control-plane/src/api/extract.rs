@@ -137,7 +137,7 @@ pub(super) fn from_json_within<T: DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let malformed = |error: &dyn Error| {
         let reason = format!("invalid JSON: {error}");
-        ApiError::new(StatusCode::BAD_REQUEST, reason)
+        ApiError::bad_request(reason)
     };
     let text = text::decode(body).map_err(|error| malformed(&error))?;
     check_json(&text, values_max)?;
@@ -156,7 +156,7 @@ impl From<BadValue> for ApiError {
             (path, None) => path.to_owned(),
             (path, Some(missing)) => format!("{path}.{missing}"),
         };
-        Self::field(StatusCode::UNPROCESSABLE_ENTITY, &field, &reason)
+        Self::invalid_field(&field, &reason)
     }
 }
 

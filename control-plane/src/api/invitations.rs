@@ -188,7 +188,7 @@ async fn invite(
     };
     if urls.is_empty() {
         let reason = "this control plane does not know its own address yet: try again";
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason));
+        return Err(ApiError::unavailable(reason));
     }
     let token = Token::new(&app.config.cluster_name, urls);
     let created = app.invitations.create(&request, &token, &caller).await?;
@@ -224,7 +224,7 @@ async fn wait_for_rotation(app: &App) -> Result<(), ApiError> {
     if app.rotation.wait_until_finished().await {
         Ok(())
     } else {
-        Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+        Err(ApiError::unavailable(reason))
     }
 }
 
@@ -526,14 +526,13 @@ async fn with_mac(keys: &ClusterSecret, path: &str, response: Response) -> Respo
 
 impl From<InvitationsError> for ApiError {
     fn from(error: InvitationsError) -> Self {
-        let status = match error {
-            InvitationsError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
-            InvitationsError::Unknown => StatusCode::NOT_FOUND,
+        match error {
+            InvitationsError::Store(_) => Self::unavailable(error),
+            InvitationsError::Unknown => Self::not_found(error),
             InvitationsError::Conflict | InvitationsError::TooMany | InvitationsError::Ended(_) => {
-                StatusCode::CONFLICT
+                Self::conflict(error)
             }
-        };
-        Self::new(status, error)
+        }
     }
 }
 

@@ -20,7 +20,7 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::{
     body::Body,
     extract::{ConnectInfo, Request, State},
-    http::{HeaderMap, HeaderName, Method, StatusCode, header::CONTENT_TYPE},
+    http::{HeaderMap, HeaderName, Method, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
 use wire::Summaries;
@@ -118,7 +118,7 @@ async fn stream(
     };
     let frames = app.live.clients.admit(client, &first).ok_or_else(|| {
         let reason = "too many subscribers, or this control plane is shutting down: try again";
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+        ApiError::unavailable(reason)
     })?;
     let headers = [(CONTENT_TYPE, "text/event-stream"), (BUFFERING, "no")];
     Ok((headers, Body::from_stream(frames)).into_response())

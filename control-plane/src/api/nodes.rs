@@ -7,7 +7,7 @@ use axum::{
     Json,
     body::Bytes,
     extract::{Request, State},
-    http::{HeaderMap, Method, StatusCode, Uri},
+    http::{HeaderMap, Method, Uri},
     middleware::Next,
     response::Response,
 };
@@ -353,11 +353,9 @@ async fn join(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, ApiError> {
-    let bad = |reason: String| ApiError::new(StatusCode::BAD_REQUEST, reason);
-    let join = serde_json::from_slice(&body);
-    let mut join: Join = join.map_err(|error| bad(error.to_string()))?;
+    let mut join: Join = serde_json::from_slice(&body).map_err(ApiError::bad_request)?;
     let node = caller.node();
-    let node = node.ok_or_else(|| bad("only nodes can join".to_owned()))?;
+    let node = node.ok_or_else(|| ApiError::bad_request("only nodes can join"))?;
     app.check_from_node(&node, &headers)?;
     // An edge cannot have applied a purge that is not in the log yet.
     join.applied = join.applied.min(app.purge_log.end());
@@ -390,7 +388,7 @@ pub(super) fn check_log_age(app: &App, headers: &HeaderMap) -> Result<(), ApiErr
         return Ok(());
     }
     let reason = "this control plane cannot reach its store and may have missed purges";
-    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+    Err(ApiError::unavailable(reason))
 }
 
 #[cfg(test)]

@@ -104,7 +104,7 @@ async fn doctor(State(app): State<Arc<App>>, paths: Paths) -> Result<Json<Report
 
 fn timeout_error() -> ApiError {
     let reason = "timed out while checking the nodes: try again";
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+    ApiError::unavailable(reason)
 }
 
 /// Checks the cluster periodically and on request, until the future is dropped.

@@ -190,7 +190,7 @@ async fn append(app: &App, purge: Purge, by: &str, name: Option<Key>) -> Result<
         }
         Err(error) => {
             app.metrics.purged("failed");
-            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error))
+            Err(ApiError::unavailable(error))
         }
     }
 }
@@ -299,7 +299,7 @@ pub(super) fn recent(app: &App, count: usize) -> Result<Vec<PurgeStatus>, ApiErr
 
 fn log_not_loaded() -> ApiError {
     let reason = "the purge log has not been read yet: try again";
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+    ApiError::unavailable(reason)
 }
 
 async fn show(

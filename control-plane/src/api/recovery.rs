@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{
     Json,
     extract::State,
-    http::{Method, StatusCode, header::CONTENT_TYPE},
+    http::{Method, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
 use crypto::{identity::NodeKey, sealed, secret::NewSecret};
@@ -180,7 +180,7 @@ async fn import_secret(
     JsonBody(other): JsonBody<NewSecret>,
 ) -> Result<Json<ImportedSecret>, ApiError> {
     if !app.rotation.wait_until_finished().await {
-        return Err(conflict(
+        return Err(ApiError::conflict(
             "the secret is being rotated; try again afterwards",
         ));
     }
@@ -192,9 +192,9 @@ async fn import_secret(
     let secret = app.config.secret.clone();
     let in_use = blocking(move || secret.import(&other, is_cut_off))
         .await?
-        .map_err(conflict)?;
+        .map_err(ApiError::conflict)?;
     info!(by = caller.name, in_use, "cluster secret imported");
-    app.sites.reseal().await.map_err(conflict)?;
+    app.sites.reseal().await.map_err(ApiError::conflict)?;
     app.trust.reseal_tunnels(&app.config.secret).await;
     app.certificates.reseal_now().await;
     // Edges fetch again what they could not decrypt.
@@ -214,9 +214,8 @@ async fn recover(
 ) -> Result<Json<Recovery>, ApiError> {
     let parsing = move || {
         check_outer_json(&body)?;
-        serde_json::from_slice::<RecoveryRequest>(&body).map_err(|error| {
-            ApiError::new(StatusCode::BAD_REQUEST, format!("invalid JSON: {error}"))
-        })
+        serde_json::from_slice::<RecoveryRequest>(&body)
+            .map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))
     };
     let request = blocking(parsing).await??;
     if let Some(backup) = &request.backup {
@@ -277,7 +276,10 @@ fn newest_copy_ms(app: &App) -> u64 {
 /// Gives the sites and the certificates new versions, so that edges pull them and learn the store's identity.
 pub(super) async fn renew_versions(app: &App) -> Result<(), ApiError> {
     let by = app.config.id.as_str();
-    app.sites.recover(&Arc::default()).await.map_err(conflict)?;
+    app.sites
+        .recover(&Arc::default())
+        .await
+        .map_err(ApiError::conflict)?;
     let renewing = app
         .certificates
         .change(Vec::new(), by, None, Vec::new(), None);
@@ -287,14 +289,10 @@ pub(super) async fn renew_versions(app: &App) -> Result<(), ApiError> {
 /// Fails while edges keep state that the store has lost. The `effect` of the request then would be wrong.
 pub(super) fn check_recovered(app: &App, effect: &str) -> Result<(), ApiError> {
     if app.store.is_behind_edges() {
-        return Err(conflict(format!(
+        return Err(ApiError::conflict(format!(
             "edges have sites that the store has lost, and {effect}; first recover the store as `control-plane doctor` \
              describes"
         )));
     }
     Ok(())
-}
-
-fn conflict(reason: impl ToString) -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, reason)
 }

@@ -484,7 +484,7 @@ async fn purge_deleted_sites(app: &App, names: &[String], by: &str) -> Result<()
             let reason = format!(
                 "{name:?} was deleted, but its cached objects could not be purged: {error}"
             );
-            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+            ApiError::unavailable(reason)
         })?;
         last = Some(position);
     }
@@ -725,15 +725,14 @@ impl From<SiteRejection> for ApiError {
 
 impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
-        let status = match error {
-            ChangeError::Refused(refusal) => return refusal.into(),
-            ChangeError::NoVersion { .. } => StatusCode::NOT_FOUND,
+        match error {
+            ChangeError::Refused(refusal) => refusal.into(),
+            ChangeError::NoVersion { .. } => Self::not_found(error),
             ChangeError::Busy | ChangeError::Store(StoreError::Failed(_)) => {
-                StatusCode::SERVICE_UNAVAILABLE
+                Self::unavailable(error)
             }
-            ChangeError::Store(StoreError::Refused(_)) => StatusCode::BAD_REQUEST,
-        };
-        Self::new(status, error)
+            ChangeError::Store(StoreError::Refused(_)) => Self::bad_request(error),
+        }
     }
 }
 

@@ -131,7 +131,7 @@ async fn revoke(
     if node == app.config.id {
         let reason =
             format!("{node} is the control plane that handles this request: use another one");
-        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+        return Err(ApiError::conflict(reason));
     }
     let topology = app.topology();
     // Include nodes that are down, such as a stolen machine. After ten minutes, gossip has forgotten their details.
@@ -185,7 +185,7 @@ async fn readmit(
         .any(|one| one.node == node);
     if !app.trust.readmit(&node, &caller.name).await? {
         let reason = format!("{node} is neither revoked nor in quarantine");
-        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+        return Err(ApiError::conflict(reason));
     }
     let warning = format!(
         "{node} has no secret that the cluster accepts: invite it again with `control-plane nodes invite`"
@@ -209,7 +209,7 @@ async fn forget(
     {
         let reason =
             format!("{node} is still running: stop it and try again in 30 s, or revoke it");
-        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+        return Err(ApiError::conflict(reason));
     }
     let entry = Entry::new(app.clock.unix_ms(), &caller.name, "node", "forgot", &id);
     app.known_edges.forget(&node, entry).await?;
@@ -225,7 +225,7 @@ async fn rotate(
     let started = app.rotation.start(&caller.name).await;
     started.map_err(|error| match error {
         RotationError::Store(error) => ApiError::from(error),
-        other => ApiError::new(StatusCode::CONFLICT, other),
+        other => ApiError::conflict(other),
     })?;
     Ok((StatusCode::ACCEPTED, Json(app.rotation.status())))
 }
@@ -242,7 +242,7 @@ pub(super) fn check_trusted(app: &App) -> Result<(), ApiError> {
         return Ok(());
     }
     let reason = format!("this control plane, {me}, was revoked: use another one");
-    Err(ApiError::new(StatusCode::CONFLICT, reason))
+    Err(ApiError::conflict(reason))
 }
 
 /// Checks whether another control plane exists: one is alive, or one has rotated the secret without this control plane,
@@ -294,10 +294,9 @@ async fn find_invited_node(app: &App, id: &str) -> Option<NodeId> {
 
 impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
-        let status = match error {
-            StoreError::Refused(_) => StatusCode::CONFLICT,
-            StoreError::Failed(_) => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Self::new(status, error)
+        match error {
+            StoreError::Refused(_) => Self::conflict(error),
+            StoreError::Failed(_) => Self::unavailable(error),
+        }
     }
 }

@@ -127,9 +127,8 @@ async fn create(
 ) -> Result<Response, ApiError> {
     check_trusted(&app)?;
     check_recovered(&app, "may have this tunnel, whose token would stop working")?;
-    check_tunnel_name(&name).map_err(|reason| ApiError::from_validation(("name", reason)))?;
-    let token = new_token(&app, name.clone())
-        .map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
+    check_tunnel_name(&name).map_err(|reason| ApiError::parameter("name", reason))?;
+    let token = new_token(&app, name.clone()).map_err(ApiError::conflict)?;
     let tunnel = Tunnel {
         sealed_secret: token.secret.seal(&app.config.secret, &name),
         name,

@@ -88,9 +88,8 @@ async fn receive(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, ApiError> {
-    let bad = |reason: String| ApiError::new(StatusCode::BAD_REQUEST, reason);
     let node = caller.node();
-    let node = node.ok_or_else(|| bad("only nodes can report traffic".to_owned()))?;
+    let node = node.ok_or_else(|| ApiError::bad_request("only nodes can report traffic"))?;
     app.check_from_node(&node, &headers)?;
     let here = app.clone();
     // With many sites, parsing and counting the traffic summaries takes several milliseconds.
@@ -115,7 +114,7 @@ async fn receive(
             receipt,
         ))
     });
-    let (has_all, receipt) = task.await?.map_err(bad)?;
+    let (has_all, receipt) = task.await?.map_err(ApiError::bad_request)?;
     app.metrics.count_summary(has_all);
     Ok(app.signed_response(&uri, json(&receipt)))
 }

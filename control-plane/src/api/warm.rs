@@ -229,10 +229,7 @@ fn nodes(request: &WarmRequest, statuses: &[NodeStatus]) -> Result<Vec<NodeId>, 
         .map(|edge| edge.id.clone())
         .collect();
     if chosen.is_empty() {
-        Err(ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the cluster has no live edge",
-        ))
+        Err(ApiError::unavailable("the cluster has no live edge"))
     } else {
         Ok(chosen)
     }

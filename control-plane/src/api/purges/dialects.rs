@@ -6,7 +6,7 @@ use axum::{
     body,
     extract::{FromRequestParts as _, Request, State},
     http::{
-        HeaderValue, Method, StatusCode, Version,
+        HeaderValue, Method, Version,
         header::{CONTENT_TYPE, HOST},
     },
     response::{IntoResponse, Response},
@@ -113,7 +113,7 @@ pub(in crate::api) async fn handle(
             if error.into_inner().is::<LengthLimitError>() {
                 too_large()
             } else {
-                ApiError::new(StatusCode::BAD_REQUEST, "cannot read the request body")
+                ApiError::bad_request("cannot read the request body")
             }
         })?;
     // Only HTTP/1.0 allows requests without `Host` (RFC 9112 §3.2). They address the cache itself, whatever its name.

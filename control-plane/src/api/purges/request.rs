@@ -15,8 +15,8 @@ use crate::api::{
 /// Parses a purge request. Errors name the invalid field, and have status 400 if the body is not JSON, or 422 if it is
 /// not a purge request.
 pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
-    let body = text::decode(body)
-        .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, format!("not JSON: {error}")))?;
+    let body =
+        text::decode(body).map_err(|error| ApiError::bad_request(format!("not JSON: {error}")))?;
     check_json(&body, VALUES_MAX)?;
     let mut object: Map<String, Value> = serde_json::from_str(&body).map_err(|error| {
         let malformed = if error.is_data() {
@@ -26,7 +26,7 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
             Some(error)
         };
         match malformed {
-            Some(error) => ApiError::new(StatusCode::BAD_REQUEST, format!("not JSON: {error}")),
+            Some(error) => ApiError::bad_request(format!("not JSON: {error}")),
             None => {
                 let reason = "not an object: {\"site\": …, \"urls\": […]}";
                 ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, reason)
@@ -34,7 +34,10 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
         }
     })?;
     if let Some(repeated) = settings::repeated_json_key(&body) {
-        return Err(invalid_field(&truncated(&repeated.key), "given twice"));
+        return Err(ApiError::invalid_field(
+            &truncated(&repeated.key),
+            "given twice",
+        ));
     }
     let mut take = |name: &str| object.remove(name);
     let request = PurgeRequest {
@@ -50,7 +53,7 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
         Some(other) => {
             let reason =
                 "no such field; expected one of site, urls, prefixes, tags, all, soft, wait";
-            Err(invalid_field(&truncated(other), reason))
+            Err(ApiError::invalid_field(&truncated(other), reason))
         }
         None => Ok(request),
     }
@@ -58,15 +61,12 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
 
 fn field<T: DeserializeOwned + Default>(name: &str, value: Option<Value>) -> Result<T, ApiError> {
     if value == Some(Value::Null) {
-        return Err(invalid_field(name, "null; leave it out instead"));
+        return Err(ApiError::invalid_field(name, "null; leave it out instead"));
     }
     let value = value.map(settings::from_json).transpose();
-    let value = value.map_err(|bad| invalid_field(&format!("{name}{}", bad.key), bad.reason));
+    let value =
+        value.map_err(|bad| ApiError::invalid_field(&format!("{name}{}", bad.key), bad.reason));
     Ok(value?.unwrap_or_default())
-}
-
-fn invalid_field(field: &str, reason: impl ToString) -> ApiError {
-    ApiError::field(StatusCode::UNPROCESSABLE_ENTITY, field, reason)
 }
 
 #[cfg(test)]

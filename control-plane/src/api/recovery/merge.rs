@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 use wire::{Trust, Zone};
 
-use super::{PREDECESSOR_KEY, conflict, discard_copies, sources::Skipped};
+use super::{PREDECESSOR_KEY, discard_copies, sources::Skipped};
 use crate::{
     api::{ApiError, App, blocking, nodes::wait_for_gossip, withdrawn},
     purge_log::known_edges,
@@ -59,11 +59,8 @@ pub(super) async fn run(
     is_dry_run: bool,
 ) -> Result<Recovery, ApiError> {
     let sources = Arc::new(sources);
-    let sites = app
-        .sites
-        .preview_recovery(&sources)
-        .await
-        .map_err(conflict)?;
+    let sites = app.sites.preview_recovery(&sources).await;
+    let sites = sites.map_err(ApiError::conflict)?;
     let planning = blocking({
         let certificates = app.certificates.clone();
         let sources = sources.clone();
@@ -79,10 +76,8 @@ pub(super) async fn run(
             .chain([&*before])
             .flat_map(|list| list.withdrawn.clone()),
     );
-    let tokens = app
-        .keyring
-        .lost_tokens(&sources.backup, &ended)
-        .map_err(conflict)?;
+    let tokens = app.keyring.lost_tokens(&sources.backup, &ended);
+    let tokens = tokens.map_err(ApiError::conflict)?;
 
     let mut other_changes = certificates.notes.clone();
     other_changes.extend(sites.placeholder_notes());
@@ -125,7 +120,10 @@ pub(super) async fn run(
     app.trust.recover(&lists, &app.config.secret).await?;
     // The sites come after their certificates, or new ones would be issued.
     app.certificates.recover(certificates, &sources.by).await?;
-    app.sites.recover(&sources).await.map_err(conflict)?;
+    app.sites
+        .recover(&sources)
+        .await
+        .map_err(ApiError::conflict)?;
     add_missing(app, &sources.backup).await?;
     for token in &tokens {
         app.keyring.restore(token).await?;

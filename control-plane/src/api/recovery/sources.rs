@@ -13,7 +13,7 @@ use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep, timeout};
 use wire::{COPIES, COPIES_BYTES_MAX};
 
-use super::{PREDECESSOR_KEY, conflict};
+use super::PREDECESSOR_KEY;
 use crate::{
     api::{ApiError, App, blocking},
     nodes::edge_client::query::{EdgeQuery, QueryError, QueryResult},
@@ -40,11 +40,13 @@ pub(super) type Skipped = BTreeMap<String, String>;
 /// Checks that this control plane can read a backup and the keys in it.
 pub(super) fn check_backup(app: &App, backup: &Backup) -> Result<(), ApiError> {
     if backup.trust().is_none() {
-        return Err(conflict("the backup is damaged, or from a newer version"));
+        return Err(ApiError::conflict(
+            "the backup is damaged, or from a newer version",
+        ));
     }
     let key = backup.items.get(PREDECESSOR_KEY);
     if key.is_some_and(|key| sealed::open(&app.config.secret, PREDECESSOR_KEY, key).is_err()) {
-        return Err(conflict(
+        return Err(ApiError::conflict(
             "the backup is encrypted with another cluster secret: first run `control-plane secret import FILE` with \
              the secret that was saved with it, or with an edge's",
         ));
@@ -158,7 +160,7 @@ pub(super) async fn collect(
             "no edge has sent its copies{}; see `control-plane doctor`",
             cause.unwrap_or_default()
         );
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason));
+        return Err(ApiError::unavailable(reason));
     }
     Ok((sources, skipped))
 }

@@ -75,11 +75,7 @@ pub(super) fn parse_edit(
             "{:?} in the body, {name:?} in the path",
             truncated(&site.name)
         );
-        return Err(ApiError::field(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "name",
-            reason,
-        ));
+        return Err(ApiError::invalid_field("name", reason));
     }
     Ok(SiteEdit::put(site, author(caller, headers)))
 }
@@ -130,7 +126,7 @@ pub(crate) fn unwrap_site(mut body: Map<String, Value>) -> Map<String, Value> {
 fn from_toml(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     let malformed = |error: String| {
         let reason = format!("not TOML: {error}");
-        ApiError::new(StatusCode::BAD_REQUEST, reason)
+        ApiError::bad_request(reason)
     };
     let text = text::decode(body).map_err(|error| malformed(error.to_string()))?;
     complexity::check_toml(&text)?;

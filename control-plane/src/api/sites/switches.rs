@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{
     Json,
     extract::State,
-    http::{HeaderMap, Method, StatusCode},
+    http::{HeaderMap, Method},
 };
 use object::key::Key;
 use schemars::JsonSchema;
@@ -148,11 +148,7 @@ async fn start_development(
     let duration = request.duration.unwrap_or(DEVELOP_DEFAULT);
     if duration.0.is_zero() || duration.0 > DEVELOP_MAX.0 {
         let reason = format!("must be over 0s and at most {DEVELOP_MAX}, not {duration}");
-        return Err(ApiError::field(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "duration",
-            reason,
-        ));
+        return Err(ApiError::invalid_field("duration", reason));
     }
     let until_ms = app.clock.unix_ms() + duration.0.as_millis() as u64;
     let start = |switches: &mut Switches| switches.develop_until_ms = Some(until_ms);
@@ -174,7 +170,7 @@ async fn end_development(
     let position = appended.map_err(|error| {
         let reason =
             format!("development mode is still on, because the site cannot be purged: {error}");
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+        ApiError::unavailable(reason)
     })?;
     wait_for_edges(&app, position).await;
     switch(&app, &name, &by, |switches| {
