@@ -37,7 +37,7 @@ use self::{
 };
 pub(crate) use self::{
     recent::{Minute, Pulse},
-    report::{Granularity, UsageQuery},
+    report::{Granularity, UsageQuery, part_of, site_name},
 };
 use crate::store::data_dir::DataDir;
 

@@ -20,7 +20,6 @@ use super::{
 use crate::{
     access::rights::{Caller, Permission},
     journal::Entry,
-    nodes::edge_client::EdgeClient,
     store::json,
 };
 
@@ -65,17 +64,20 @@ async fn change(
         .live_node(&node)
         .filter(|live| live.role == Role::Edge);
     let address = &edge.ok_or_else(unknown)?.peer;
-    let result = timeout(
-        EDGE_TIMEOUT.get(),
-        send_drain(&app.edges, &node, &address, drained),
-    )
-    .await;
+    let exchange = async {
+        let mut connection = app.edges.connect(address, EDGE_TIMEOUT.get()).await?;
+        let command = json(&Drain { drained });
+        app.edges
+            .post_json::<Drain>(&mut connection, &node, DRAIN, command, RESPONSE_BYTES_MAX)
+            .await
+    };
+    let result = timeout(EDGE_TIMEOUT.get(), exchange).await;
     let result = result.unwrap_or_else(|_| Err(format!("no response within {EDGE_TIMEOUT:?}")));
-    let is_drained = result.map_err(|error| {
+    let state = result.map_err(|error| {
         let reason = format!("{node} is unchanged: {error}");
         ApiError::unavailable(reason)
     })?;
-    if is_drained != drained {
+    if state.drained != drained {
         let reason =
             format!("{node} is shutting down, so it cannot be drained or put back in service");
         return Err(ApiError::conflict(reason));
@@ -104,17 +106,4 @@ async fn change(
             vec![warning.to_owned()]
         },
     }))
-}
-
-/// Sends an edge the command to start or stop draining. Returns whether the edge is now drained.
-async fn send_drain(
-    edges: &EdgeClient,
-    node: &NodeId,
-    address: &str,
-    drained: bool,
-) -> Result<bool, String> {
-    let mut connection = edges.connect(address, EDGE_TIMEOUT.get()).await?;
-    let command = json(&Drain { drained });
-    let state = edges.post_json::<Drain>(&mut connection, node, DRAIN, command, RESPONSE_BYTES_MAX);
-    Ok(state.await?.drained)
 }

@@ -268,31 +268,26 @@ async fn query_witnesses(
     let queries = edges.into_iter().map(|(node, address)| {
         let target = target.clone();
         async move {
-            let result = timeout(
-                RESPONSE_TIMEOUT,
-                query_witness(app, &node, &address, target),
-            )
-            .await;
+            let exchange = async {
+                let mut connection = app.edges.connect(&address, CONNECT_TIMEOUT.get()).await?;
+                app.edges
+                    .post_json::<AuditResponse>(
+                        &mut connection,
+                        &node,
+                        AUDIT,
+                        target,
+                        AUDIT_BYTES_MAX,
+                    )
+                    .await
+            };
+            let result = timeout(RESPONSE_TIMEOUT, exchange).await;
             let response =
                 result.unwrap_or_else(|_| Err(format!("{address} did not respond in time")));
             if let Err(error) = &response {
                 debug!(%node, error, "witness edge failed to compare an object with the origin");
             }
-            (node, response.ok().flatten())
+            (node, response.ok().and_then(|audited| audited.origin))
         }
     });
     join_all(queries).await
-}
-
-async fn query_witness(
-    app: &App,
-    node: &NodeId,
-    address: &str,
-    target: Bytes,
-) -> Result<Option<OriginResponse>, String> {
-    let edges = &app.edges;
-    let mut connection = edges.connect(address, CONNECT_TIMEOUT.get()).await?;
-    let audited =
-        edges.post_json::<AuditResponse>(&mut connection, node, AUDIT, target, AUDIT_BYTES_MAX);
-    Ok(audited.await?.origin)
 }

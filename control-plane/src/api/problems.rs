@@ -204,7 +204,11 @@ async fn gather_facts(
         internal_ca: (app.certificates.snapshot().internal_ca()).and_then(|ca| root_name(&ca.root)),
         addresses,
         visits,
-        zone: zone(app),
+        zone: app
+            .certificates
+            .snapshot()
+            .zone()
+            .map(|zone| zone.name.clone()),
         dns_problems: delegation.problems,
         dns_command_error: app.dns.command.as_ref().and_then(Command::error),
         lacks_names: app.metrics.lacked_names(),
@@ -257,10 +261,6 @@ async fn add_histories(app: &App, facts: &mut Facts) {
             facts.histories.insert(name, history);
         }
     }
-}
-
-fn zone(app: &App) -> Option<String> {
-    Some(app.certificates.snapshot().zone()?.name.clone())
 }
 
 fn store_facts(app: &App) -> StoreFacts {

@@ -16,10 +16,11 @@ use std::{fmt::Display, sync::Arc};
 
 use axum::{
     Json,
-    extract::{Query, State, rejection::QueryRejection},
+    extract::{FromRequestParts, Query, State, rejection::QueryRejection},
     http::{
         HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri,
         header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, VARY},
+        request::Parts,
     },
     response::{IntoResponse, Response},
 };
@@ -198,18 +199,13 @@ async fn list(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let Query(ListQuery {
-        keys,
-        brief,
-        identity,
-        since,
-    }) = query.map_err(|e| ApiError::parameter("keys", e))?;
+    let Query(query) = query.map_err(|e| ApiError::parameter("keys", e))?;
     let known = app.sites.snapshot().version();
     let copy_version = check_copy(&app, &caller, &headers, Document::Sites, known).await?;
     // Read the identity first: a recovery removes it only after it has added the sites.
     let store = app.trust.snapshot().store;
     let now = app.sites.snapshot();
-    if brief {
+    if query.brief {
         // With thousands of sites, this would block a runtime thread for too long.
         let list = blocking(move || json(&BriefList::of(&now))).await?;
         return Ok(([(CONTENT_TYPE, JSON)], list).into_response());
@@ -221,7 +217,9 @@ async fn list(
         }
     }
     // Nodes of the first preview release do not send `keys`. Clients that are not nodes get all site settings.
-    let generation = keys.or_else(|| headers.contains_key(NODE_HEADER).then_some(1));
+    let generation = query
+        .keys
+        .or_else(|| headers.contains_key(NODE_HEADER).then_some(1));
     let (etag, sites) = for_generation(&now, generation).await?;
     let response = if is_not_modified(&headers, &etag) {
         StatusCode::NOT_MODIFIED.into_response()
@@ -230,7 +228,7 @@ async fn list(
         let body = move || {
             let mut sites = sites;
             let mut members = serde_json::Map::new();
-            if identity {
+            if query.identity {
                 members.insert("store".into(), store.0.into());
             }
             let copy = CopyVersion::read(&headers);
@@ -242,8 +240,8 @@ async fn list(
                 members.insert("newer".into(), newer.filter_map(|one| one.name()).collect());
             }
             let mut sent = None;
-            let is_first = since.as_ref().is_none_or(String::is_empty);
-            if let Some(since) = since {
+            let is_first = query.since.as_ref().is_none_or(String::is_empty);
+            if let Some(since) = query.since {
                 members.insert("hash".into(), now.head().hash.into());
                 if let Some((names, changed)) =
                     now.changes(&since, generation.unwrap_or_else(newest_generation))
@@ -353,14 +351,9 @@ async fn show(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let Query(VersionQuery { version }) = query.map_err(|e| ApiError::parameter("version", e))?;
-    let now = app.sites.snapshot();
     let (site, version) = match version {
         Some(version) => (app.sites.at_version(&name, version).await?, version),
-        None => {
-            let found = now.site(&name).cloned().zip(now.record(&name));
-            let (site, record) = found.ok_or_else(|| SiteRejection::Unknown(truncated(&name)))?;
-            (site, record.version)
-        }
+        None => current_site(&app, &name)?,
     };
     let shown = if sees_secrets(&caller, &headers) {
         body::site_response(&site, &headers)?
@@ -369,6 +362,14 @@ async fn show(
     };
     let vary = HeaderValue::from_static("accept");
     Ok(([(ETAG, version_etag(version)), (VARY, vary)], shown).into_response())
+}
+
+/// Returns a site's current definition and version.
+fn current_site(app: &App, name: &str) -> Result<(Site, u64), SiteRejection> {
+    let now = app.sites.snapshot();
+    let found = now.site(name).cloned().zip(now.record(name));
+    let (site, record) = found.ok_or_else(|| SiteRejection::Unknown(truncated(name)))?;
+    Ok((site, record.version))
 }
 
 /// Responds with the version history of one site.
@@ -381,29 +382,67 @@ async fn history(
     history.map(Json).ok_or_else(unknown)
 }
 
-async fn replace(
-    State(app): State<Arc<App>>,
+/// A request that changes or checks the site in its path.
+struct SiteRequest {
+    app: Arc<App>,
     caller: Caller,
-    PathName(name): PathName,
+    name: String,
     headers: HeaderMap,
-    FullBody(body): FullBody,
-) -> Result<Response, ApiError> {
-    let replaced = try_replace(&app, &caller, name, &headers, &body).await;
-    replaced.map_err(|error| with_line(error, &headers, &body))
 }
 
-async fn try_replace(
-    app: &App,
-    caller: &Caller,
-    name: String,
-    headers: &HeaderMap,
-    body: &[u8],
-) -> Result<Response, ApiError> {
-    let edit = parse_edit(&name, caller, headers, body)?;
-    let is_new = app.sites.snapshot().site(&name).is_none();
-    let expected = precondition(headers)?;
-    let previews = Previews::of_changes(app, headers, &[(edit.clone(), expected.clone())]).await?;
-    purge_deleted_sites(app, std::slice::from_ref(&name), &edit.by).await?;
+impl FromRequestParts<Arc<App>> for SiteRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
+        Ok(Self {
+            app: app.clone(),
+            caller: Caller::from_request_parts(parts, app).await?,
+            name: PathName::from_request_parts(parts, app).await?.0,
+            headers: parts.headers.clone(),
+        })
+    }
+}
+
+impl SiteRequest {
+    fn author(&self) -> String {
+        author(&self.caller, &self.headers)
+    }
+
+    /// Previews an edit, and makes it unless the preview refuses it.
+    async fn apply(&self, edit: SiteEdit, expected: Precondition) -> Result<Response, ApiError> {
+        let app = &self.app;
+        let previews = self.preview(&edit, &expected).await?;
+        let mut changed = app
+            .sites
+            .change(edit, expected, cluster_members(app))
+            .await?;
+        previews.add_to(std::slice::from_mut(&mut changed));
+        Ok(change_response(StatusCode::OK, changed))
+    }
+
+    async fn preview(
+        &self,
+        edit: &SiteEdit,
+        expected: &Precondition,
+    ) -> Result<Previews, ApiError> {
+        let edits = [(edit.clone(), expected.clone())];
+        Previews::of_changes(&self.app, &self.headers, &edits).await
+    }
+}
+
+async fn replace(request: SiteRequest, FullBody(body): FullBody) -> Result<Response, ApiError> {
+    let replaced = try_replace(&request, &body).await;
+    replaced.map_err(|error| with_line(error, &request.headers, &body))
+}
+
+async fn try_replace(request: &SiteRequest, body: &[u8]) -> Result<Response, ApiError> {
+    let app = &request.app;
+    let name = &request.name;
+    let edit = parse_edit(name, &request.caller, &request.headers, body)?;
+    let is_new = app.sites.snapshot().site(name).is_none();
+    let expected = precondition(&request.headers)?;
+    let previews = request.preview(&edit, &expected).await?;
+    purge_deleted_sites(app, std::slice::from_ref(name), &edit.by).await?;
     let changed = app
         .sites
         .change(edit, expected, cluster_members(app))
@@ -513,91 +552,53 @@ fn purge_all(site: &str) -> Purge {
     }
 }
 
-async fn remove(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    let edit = SiteEdit::delete(name, author(&caller, &headers));
-    let expected = precondition_to_remove(&headers)?;
-    let edits = [(edit.clone(), expected.clone())];
-    let previews = Previews::of_changes(&app, &headers, &edits).await?;
-    let mut changed = app
-        .sites
-        .change(edit, expected, cluster_members(&app))
-        .await?;
-    previews.add_to(std::slice::from_mut(&mut changed));
-    Ok(change_response(StatusCode::OK, changed))
+async fn remove(request: SiteRequest) -> Result<Response, ApiError> {
+    let edit = SiteEdit::delete(request.name.clone(), request.author());
+    let expected = precondition_to_remove(&request.headers)?;
+    request.apply(edit, expected).await
 }
 
-async fn roll_back(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
-    FullBody(body): FullBody,
-) -> Result<Response, ApiError> {
+async fn roll_back(request: SiteRequest, FullBody(body): FullBody) -> Result<Response, ApiError> {
+    let SiteRequest { app, name, .. } = &request;
     let SiteRollback { version } = from_json(&body)?;
-    let by = author(&caller, &headers);
-    let expected = precondition(&headers)?;
-    purge_deleted_sites(&app, std::slice::from_ref(&name), &by).await?;
+    let by = request.author();
+    let expected = precondition(&request.headers)?;
+    purge_deleted_sites(app, std::slice::from_ref(name), &by).await?;
     let changed = app
         .sites
-        .roll_back(&name, version, by, expected, cluster_members(&app));
-    let changed = with_warnings(&app, changed.await?);
+        .roll_back(name, version, by, expected, cluster_members(app));
+    let changed = with_warnings(app, changed.await?);
     Ok(change_response(StatusCode::OK, changed))
 }
 
 /// Takes a site from a configuration file, so that the API can change it. Its origins then obey `origins.allow_private`.
-async fn adopt(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    let now = app.sites.snapshot();
-    let found = now.site(&name).cloned().zip(now.record(&name));
-    let (site, record) = found.ok_or_else(|| SiteRejection::Unknown(truncated(&name)))?;
+async fn adopt(request: SiteRequest) -> Result<Response, ApiError> {
+    let (site, version) = current_site(&request.app, &request.name)?;
     let edit = SiteEdit {
         is_adoption: true,
-        ..SiteEdit::put(site, author(&caller, &headers))
+        ..SiteEdit::put(site, request.author())
     };
-    let expected = Precondition::Versions(vec![record.version]);
-    let previews =
-        Previews::of_changes(&app, &headers, &[(edit.clone(), expected.clone())]).await?;
-    let mut changed = app
-        .sites
-        .change(edit, expected, cluster_members(&app))
-        .await?;
-    previews.add_to(std::slice::from_mut(&mut changed));
-    Ok(change_response(StatusCode::OK, changed))
+    request
+        .apply(edit, Precondition::Versions(vec![version]))
+        .await
 }
 
 /// Dry run of `PUT`: reports whether the site is valid, what would change, and a description of the site in words.
 async fn check(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
+    request: SiteRequest,
     FullBody(body): FullBody,
 ) -> Result<Json<SiteChangeResponse>, ApiError> {
-    let checked = try_check(&app, &caller, &name, &headers, &body).await;
-    let checked = checked.map_err(|error| with_line(error, &headers, &body));
+    let checked = try_check(&request, &body).await;
+    let checked = checked.map_err(|error| with_line(error, &request.headers, &body));
     checked.map(Json)
 }
 
-async fn try_check(
-    app: &App,
-    caller: &Caller,
-    name: &str,
-    headers: &HeaderMap,
-    body: &[u8],
-) -> Result<SiteChangeResponse, ApiError> {
-    let edit = parse_edit(name, caller, headers, body)?;
+async fn try_check(request: &SiteRequest, body: &[u8]) -> Result<SiteChangeResponse, ApiError> {
+    let app = &request.app;
+    let edit = parse_edit(&request.name, &request.caller, &request.headers, body)?;
     let site = edit.site.clone();
-    let expected = precondition(headers)?;
-    let previews = Previews::of_changes(app, headers, &[(edit.clone(), expected.clone())]).await?;
+    let expected = precondition(&request.headers)?;
+    let previews = request.preview(&edit, &expected).await?;
     let checking = app.sites.check(edit, expected, cluster_members(app));
     let mut checked = checking.await?;
     if let Some(site) = site {

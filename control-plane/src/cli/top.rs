@@ -18,9 +18,10 @@ use super::{
     Api,
     client::encoded,
     pause, table,
-    usage::{grouped, percent, site_name},
+    usage::{grouped, percent},
     write_out,
 };
+use crate::usage::site_name;
 
 /// Refresh interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,7 +5,10 @@ use membership::node::NodeId;
 use wire::{Figures, Part, Period, USAGE, UsageResponse};
 
 use super::{Api, client::encoded, print, table};
-use crate::usage::calendar::{date, minute_of, timestamp};
+use crate::usage::{
+    calendar::{date, minute_of, timestamp},
+    part_of, site_name,
+};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -146,14 +149,6 @@ fn time_of(response: &UsageResponse) -> String {
     format!("{from} until {to} (UTC)")
 }
 
-/// Returns a site's name for display in tables.
-pub(super) fn site_name(name: &str) -> String {
-    match name {
-        "" => "(no site)".to_owned(),
-        name => name.to_owned(),
-    }
-}
-
 type Line = [String; 5];
 
 fn parts(parts: &[Part], name: impl Fn(&str) -> String) -> Vec<Line> {
@@ -162,16 +157,7 @@ fn parts(parts: &[Part], name: impl Fn(&str) -> String) -> Vec<Line> {
 }
 
 fn periods(periods: &[Period], name: impl Fn(u32) -> String) -> Vec<Line> {
-    let line = |Period { at, figures, .. }: &Period| {
-        let part = Part {
-            name: String::new(),
-            requests: figures.requests,
-            hits: figures.hits,
-            bytes: figures.bytes,
-            origin_bytes: figures.origin_bytes,
-        };
-        line(name(minute_of(*at)), &part)
-    };
+    let line = |Period { at, figures, .. }: &Period| line(name(minute_of(*at)), &part_of(figures));
     periods.iter().map(line).collect()
 }
 

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use membership::node::{NodeId, Role};
+use membership::node::Role;
 use runtime::timer::TimeLimit;
 use tokio::{
     sync::watch,
@@ -47,7 +47,13 @@ pub(crate) async fn run<T>(
             let edges = edges.clone();
             let target = format!("{path}?version={version}");
             sending.spawn(async move {
-                let sending = notify(&edges, &node.id, &node.peer, &target);
+                let sending = async {
+                    let mut connection = edges.connect(&node.peer, EDGE_TIMEOUT.get()).await?;
+                    edges
+                        .get(&mut connection, &node.id, &target)
+                        .await
+                        .map(drop)
+                };
                 if let Ok(Err(error)) = timeout(EDGE_TIMEOUT.get(), sending).await {
                     debug!(edge = %node.id, path, error, "cannot notify edge of a new version");
                 }
@@ -56,14 +62,4 @@ pub(crate) async fn run<T>(
         while sending.join_next().await.is_some() {}
         sleep(ROUND_PAUSE).await;
     }
-}
-
-async fn notify(
-    edges: &EdgeClient,
-    edge: &NodeId,
-    address: &str,
-    target: &str,
-) -> Result<(), String> {
-    let mut connection = edges.connect(address, EDGE_TIMEOUT.get()).await?;
-    edges.get(&mut connection, edge, target).await.map(drop)
 }

@@ -72,6 +72,11 @@ impl UsageQuery {
         }
     }
 
+    /// Checks whether the report uses the monthly totals per site and edge.
+    fn has_pairs(&self) -> bool {
+        (self.site.is_some() || self.node.is_some()) && self.has_whole_months()
+    }
+
     /// Checks whether the range consists of whole months. Site-edge totals exist only for those.
     pub(crate) fn has_whole_months(&self) -> bool {
         let begins = |minute| Month::of(minute).start() == minute;
@@ -129,13 +134,6 @@ impl Tally {
     }
 
     fn into_report(self, query: UsageQuery, now: u32) -> UsageResponse {
-        let UsageQuery {
-            month,
-            from,
-            to,
-            by,
-            ..
-        } = query;
         let periods = self.periods.into_iter().map(|(at, traffic)| Period {
             at: ms_of(at),
             day: day_of_month(at),
@@ -143,19 +141,19 @@ impl Tally {
         });
         let mut periods = Some(periods.collect::<Vec<_>>());
         let mut only = |this| {
-            if by == this {
+            if query.by == this {
                 periods.take().unwrap_or_default()
             } else {
                 Vec::new()
             }
         };
-        let is_now = month.is_some_and(|month| Month::of(now) == month);
+        let is_now = query.month.is_some_and(|month| Month::of(now) == month);
         UsageResponse {
             site: query.site,
             node: query.node,
-            month: month.map(|month| month.to_string()),
-            from: ms_of(from),
-            to: ms_of(to),
+            month: query.month.map(|month| month.to_string()),
+            from: ms_of(query.from),
+            to: ms_of(query.to),
             today: is_now.then(|| day_of_month(now)),
             since: None,
             missing: Vec::new(),
@@ -166,6 +164,25 @@ impl Tally {
             sites: parts(self.sites),
             nodes: parts(self.nodes),
         }
+    }
+}
+
+/// Returns a site's name as tables show it. Requests for hosts without a site have the empty name.
+pub(crate) fn site_name(name: &str) -> String {
+    match name {
+        "" => "(no site)".to_owned(),
+        name => name.to_owned(),
+    }
+}
+
+/// Returns the figures that a row of a table shows, without a name.
+pub(crate) fn part_of(figures: &Figures) -> Part {
+    Part {
+        name: String::new(),
+        requests: figures.requests,
+        hits: figures.hits,
+        bytes: figures.bytes,
+        origin_bytes: figures.origin_bytes,
     }
 }
 
@@ -233,9 +250,7 @@ impl Usage {
         for ((at, of), traffic) in now.unwritten.iter().chain(&now.pending) {
             tally.add(&query, (*at, of.clone()), traffic);
         }
-        let has_pairs = query.site.is_some() || query.node.is_some();
-        let has_pairs = has_pairs && query.has_whole_months();
-        if has_pairs {
+        if query.has_pairs() {
             tally.add_pairs(&query, &now.closed_pairs);
             tally.add_pairs(&query, &now.pairs);
             // Skip the current usage file: its totals per site and edge are in memory.
@@ -393,8 +408,7 @@ fn busiest<'a>(all: impl Iterator<Item = (&'a str, &'a Traffic)>) -> Vec<NamedFi
 impl State {
     fn snapshot(&self, query: &UsageQuery, now_ms: u64) -> Snapshot {
         let mut pairs = Pairs::new();
-        let is_about_pairs = query.site.is_some() || query.node.is_some();
-        if is_about_pairs && query.has_whole_months() {
+        if query.has_pairs() {
             let of_site = |site: &str| query.site.as_deref() == Some(site);
             let of_node = |node: &str| query.node.as_ref().map(NodeId::as_str) == Some(node);
             let all = self.pairs.iter();

@@ -130,21 +130,16 @@ impl Clients {
 
     /// Sends a frame to all subscribers with the `needed` rights.
     pub(super) fn send(&self, frame: &Bytes, needed: Rights) {
-        let mut all = locked(&self.all);
-        all.retain(|one| {
-            let may_see = one.client.rights >= needed;
-            !may_see || one.enqueue(frame)
-        });
+        self.send_or(frame, needed, &Bytes::new());
     }
 
     /// Sends `frame` to all subscribers with the `needed` rights, and `other` to the rest.
     pub(super) fn send_or(&self, frame: &Bytes, needed: Rights, other: &Bytes) {
-        let mut all = locked(&self.all);
-        all.retain(|one| {
-            if one.client.rights >= needed {
-                one.enqueue(frame)
+        self.send_by_rights(|rights| {
+            if rights >= needed {
+                frame.clone()
             } else {
-                one.enqueue(other)
+                other.clone()
             }
         });
     }

@@ -5,11 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{
-    Json,
-    extract::State,
-    http::{HeaderMap, Method},
-};
+use axum::{Json, extract::State, http::Method};
 use object::key::Key;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -19,9 +15,9 @@ use tokio::time::timeout;
 use tracing::warn;
 use wire::SITES;
 
-use super::{REQUEST_BYTES_MAX, author, cluster_members, purge_all, wait_for_edges};
+use super::{REQUEST_BYTES_MAX, SiteRequest, cluster_members, purge_all, wait_for_edges};
 use crate::{
-    access::rights::{Caller, Permission},
+    access::rights::Permission,
     api::{
         ApiError, App,
         error::truncated,
@@ -118,65 +114,49 @@ async fn show(
 }
 
 async fn start_maintenance(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
+    request: SiteRequest,
     JsonBody(maintenance): JsonBody<Maintenance>,
 ) -> Result<Json<Switches>, ApiError> {
     let start = |switches: &mut Switches| switches.maintenance = Some(maintenance.clone());
-    switch(&app, &name, &author(&caller, &headers), start).await
+    switch(&request, start).await
 }
 
-async fn end_maintenance(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
-) -> Result<Json<Switches>, ApiError> {
+async fn end_maintenance(request: SiteRequest) -> Result<Json<Switches>, ApiError> {
     let end = |switches: &mut Switches| switches.maintenance = None;
-    switch(&app, &name, &author(&caller, &headers), end).await
+    switch(&request, end).await
 }
 
 async fn start_development(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
-    JsonBody(request): JsonBody<DevelopRequest>,
+    request: SiteRequest,
+    JsonBody(develop): JsonBody<DevelopRequest>,
 ) -> Result<Json<Switches>, ApiError> {
-    let duration = request.duration.unwrap_or(DEVELOP_DEFAULT);
+    let duration = develop.duration.unwrap_or(DEVELOP_DEFAULT);
     if duration.0.is_zero() || duration.0 > DEVELOP_MAX.0 {
         let reason = format!("must be over 0s and at most {DEVELOP_MAX}, not {duration}");
         return Err(ApiError::invalid_field("duration", reason));
     }
-    let until_ms = app.clock.unix_ms() + duration.0.as_millis() as u64;
+    let until_ms = request.app.clock.unix_ms() + duration.0.as_millis() as u64;
     let start = |switches: &mut Switches| switches.develop_until_ms = Some(until_ms);
-    switch(&app, &name, &author(&caller, &headers), start).await
+    switch(&request, start).await
 }
 
-async fn end_development(
-    State(app): State<Arc<App>>,
-    caller: Caller,
-    PathName(name): PathName,
-    headers: HeaderMap,
-) -> Result<Json<Switches>, ApiError> {
-    let by = author(&caller, &headers);
-    let switches = current(&app, &name)?;
+async fn end_development(request: SiteRequest) -> Result<Json<Switches>, ApiError> {
+    let SiteRequest { app, name, .. } = &request;
+    let switches = current(app, name)?;
     if switches.develop_until_ms.is_none() {
         return Ok(Json(switches));
     }
-    let appended = app.purge_log.append(purge_all(&name), by.clone()).await;
+    let appended = app
+        .purge_log
+        .append(purge_all(name), request.author())
+        .await;
     let position = appended.map_err(|error| {
         let reason =
             format!("development mode is still on, because the site cannot be purged: {error}");
         ApiError::unavailable(reason)
     })?;
-    wait_for_edges(&app, position).await;
-    switch(&app, &name, &by, |switches| {
-        switches.develop_until_ms = None
-    })
-    .await
+    wait_for_edges(app, position).await;
+    switch(&request, |switches| switches.develop_until_ms = None).await
 }
 
 fn current(app: &App, name: &str) -> Result<Switches, ApiError> {
@@ -187,18 +167,17 @@ fn current(app: &App, name: &str) -> Result<Switches, ApiError> {
 }
 
 async fn switch(
-    app: &App,
-    name: &str,
-    by: &str,
+    request: &SiteRequest,
     change: impl Fn(&mut Switches),
 ) -> Result<Json<Switches>, ApiError> {
+    let SiteRequest { app, name, .. } = request;
     current(app, name)?;
     if app.trust.snapshot().store.is_rolled_back() {
         crate::api::recovery::check_recovered(app, "would not apply the switch")?;
     }
     let switched = app
         .sites
-        .switch(name, by, cluster_members(app), change)
+        .switch(name, &request.author(), cluster_members(app), change)
         .await?;
     app.doctor.request_check();
     Ok(Json(switched))

@@ -1,11 +1,12 @@
 //! Usage as a table in CSV (RFC 4180), for spreadsheets.
 
-use wire::{Figures, Part, Period, UsageResponse};
+use wire::{Part, Period, UsageResponse};
 
 use super::Listing;
 use crate::usage::{
     Granularity,
     calendar::{date, minute_of, timestamp},
+    part_of, site_name,
 };
 
 const COLUMNS: [&str; 10] = [
@@ -25,11 +26,8 @@ const COLUMNS: [&str; 10] = [
 pub(super) fn table(report: &UsageResponse, listing: Option<Listing>) -> String {
     let mut text = String::new();
     row(&mut text, COLUMNS.map(str::to_owned));
-    let site = |name: &str| match name {
-        "" => "(no site)".to_owned(),
-        name => name.to_owned(),
-    };
-    let of_site = report.site.as_deref().map_or_else(String::new, site);
+
+    let of_site = report.site.as_deref().map_or_else(String::new, site_name);
     let of_node = report
         .node
         .as_ref()
@@ -64,22 +62,12 @@ pub(super) fn table(report: &UsageResponse, listing: Option<Listing>) -> String 
         }
         Some(Listing::Sites) | None if report.site.is_none() => {
             for part in &report.sites {
-                add(site(&part.name), of_node.clone(), period.clone(), part);
+                add(site_name(&part.name), of_node.clone(), period.clone(), part);
             }
         }
         _ => add(of_site, of_node, period, &part_of(&report.total)),
     }
     text
-}
-
-fn part_of(figures: &Figures) -> Part {
-    Part {
-        name: String::new(),
-        requests: figures.requests,
-        hits: figures.hits,
-        bytes: figures.bytes,
-        origin_bytes: figures.origin_bytes,
-    }
 }
 
 /// Formats bytes as decimal gigabytes, without rounding.
@@ -112,6 +100,8 @@ fn row(text: &mut String, cells: impl IntoIterator<Item = String>) {
 
 #[cfg(test)]
 mod tests {
+    use wire::Figures;
+
     use super::*;
 
     fn part(name: &str, requests: u64) -> Part {
