@@ -385,11 +385,11 @@ pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
         Command::Dns(dns) => dns.run(),
         Command::Peers { node, limit, api } => api.show(
             &format!("{PEERS}?node={node}{}", limit_parameter(limit)),
-            |answer| peers_table(&answer),
+            peers_table,
         ),
         Command::Edges { client, limit, api } => api.show(
             &format!("{EDGES}?client={client}{}", limit_parameter(limit)),
-            |answer| edges_table(&answer),
+            edges_table,
         ),
         Command::Doctor(api) => match doctor::run(&api) {
             Ok(code) => return code,

@@ -16,6 +16,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use membership::node::NodeId;
 use runtime::{clock::Clock, sync::locked, timer::TimeLimit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,7 @@ use tokio::{
     sync::{Notify, watch},
     time::timeout,
 };
+use wire::{ClockSkew, NodeStatus};
 
 use self::format::headline;
 pub(crate) use self::{
@@ -167,6 +169,17 @@ impl Doctor {
         *locked(&self.facts) = Arc::new(facts);
         self.reports.send_replace(Arc::new(report));
     }
+}
+
+/// Returns how many seconds each wrong clock is ahead, from gossip and from the requests that were refused for their time.
+pub(crate) fn clock_offsets<'a>(
+    nodes: impl Iterator<Item = &'a NodeStatus>,
+    refused: &'a [ClockSkew],
+) -> BTreeMap<&'a NodeId, i64> {
+    let known = nodes.filter(|node| node.alive && node.clock_ahead_s != 0);
+    let known = known.map(|node| (&node.id, node.clock_ahead_s));
+    let unheard = refused.iter().map(|off| (&off.node, off.ahead_s));
+    known.chain(unheard).collect()
 }
 
 /// Builds the report for these facts. Problems that were in the report `before` keep their start time.

@@ -9,7 +9,6 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use axum::http::Method;
-use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use membership::node::NodeId;
 use runtime::{
@@ -118,10 +117,10 @@ pub(super) struct RestoreArgs {
 impl RestoreArgs {
     pub(super) fn run(self, env: impl Iterator<Item = (OsString, OsString)>) -> anyhow::Result<()> {
         if self.discard {
-            let response = self.api.send(Method::DELETE, COPIES, Bytes::new())?;
+            let response = self.api.delete(COPIES)?;
             return self
                 .api
-                .print(&response, |_: Recovery| DISCARDED.to_owned());
+                .print(&response, |_: &Recovery| DISCARDED.to_owned());
         }
         if self.file.is_none() && !self.from_embedded {
             return self.recover();
@@ -145,8 +144,7 @@ impl RestoreArgs {
 
     fn recover(&self) -> anyhow::Result<()> {
         let response = if let Some(id) = &self.from_edge {
-            self.api
-                .send(Method::POST, &format!("{NODES}/{id}/recover"), Bytes::new())?
+            self.api.post(&format!("{NODES}/{id}/recover"))?
         } else {
             let request = RecoveryRequest {
                 backup: self.backup.as_deref().map(read_backup).transpose()?,
@@ -155,7 +153,7 @@ impl RestoreArgs {
             self.api.send(Method::POST, RECOVERY, json(&request))?
         };
         self.api
-            .print(&response, |recovery| recovery_text(&recovery, self.dry_run))?;
+            .print(&response, |recovery| recovery_text(recovery, self.dry_run))?;
         match parsed::<Recovery>(&response)?.zone_conflict {
             Some(conflict) => bail!(conflict),
             None => Ok(()),
@@ -236,14 +234,12 @@ fn recovery_text(recovery: &Recovery, is_dry_run: bool) -> String {
 
 /// Points the edges to the control plane. Fails unless all have moved.
 pub(super) fn adopt(api: &Api) -> anyhow::Result<()> {
-    let response = api.send(Method::POST, ADOPTION, Bytes::new())?;
-    let line = |(edge, refusal): (String, Option<String>)| match refusal {
+    let response = api.post(ADOPTION)?;
+    let line = |(edge, refusal): (&String, &Option<String>)| match refusal {
         Some(reason) => format!("{edge} is unchanged: {reason}\n"),
         None => format!("{edge} uses this control plane\n"),
     };
-    api.print(&response, |all: Refusals| {
-        all.into_iter().map(line).collect()
-    })?;
+    api.print(&response, |all: &Refusals| all.iter().map(line).collect())?;
     let all: Refusals = parsed(&response)?;
     ensure!(
         !all.is_empty() && all.values().all(Option::is_none),

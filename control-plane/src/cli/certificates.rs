@@ -18,7 +18,12 @@ use wire::{
     CertificatesResponse,
 };
 
-use super::{Api, ago, client::path_of, print, table, tables::plain};
+use super::{
+    Api, ago,
+    client::path_of,
+    print, table,
+    tables::{plain, warning_lines},
+};
 use crate::{api::CERTIFICATE_AUTHORITY, store::json};
 
 /// Maximum number of edges named in the list; `certificates show` names all that serve a certificate.
@@ -78,20 +83,20 @@ impl Certificates {
         match self {
             Self::Put(put) => put.run(),
             Self::List(api) => api.show(CERTIFICATES, |response| {
-                list(&response, Clock::system().unix_ms())
+                list(response, Clock::system().unix_ms())
             }),
             Self::Show { name, api } => {
                 let path = path_of(CERTIFICATES, &name);
-                api.show(&path, |status: CertificateStatus| {
+                api.show(&path, |status: &CertificateStatus| {
                     let chain = status.chain.clone().unwrap_or_default();
-                    details(&status, Clock::system().unix_ms()) + &chain
+                    details(status, Clock::system().unix_ms()) + &chain
                 })
             }
             Self::Renew { name, api } => {
                 let path = format!("{}/renew", path_of(CERTIFICATES, &name));
-                let response = api.send(Method::POST, &path, Bytes::new())?;
-                api.print(&response, |status: CertificateStatus| {
-                    let id = status.id;
+                let response = api.post(&path)?;
+                api.print(&response, |status: &CertificateStatus| {
+                    let id = &status.id;
                     format!(
                         "certificate {id} is being renewed; `certificates show {id}` shows the progress\n"
                     )
@@ -99,7 +104,7 @@ impl Certificates {
             }
             Self::Delete { name, api } => {
                 let path = path_of(CERTIFICATES, &name);
-                let response = api.send(Method::DELETE, &path, Bytes::new())?;
+                let response = api.delete(&path)?;
                 show(&api, &response, "is deleted")
             }
             Self::Root(api) => {
@@ -138,7 +143,7 @@ fn pem(flag: &str, path: &Path) -> anyhow::Result<String> {
 }
 
 fn show(api: &Api, response: &Bytes, what: &str) -> anyhow::Result<()> {
-    api.print(response, |response: CertificatePutResponse| {
+    api.print(response, |response: &CertificatePutResponse| {
         let mut text = format!(
             "certificate {} {what}, for {}",
             response.id,
@@ -149,10 +154,7 @@ fn show(api: &Api, response: &Bytes, what: &str) -> anyhow::Result<()> {
             text.push_str(&format!(", valid for {left} more"));
         }
         text.push('\n');
-        for warning in &response.warnings {
-            text.push_str(&format!("warning: {warning}\n"));
-        }
-        text
+        text + &warning_lines(&response.warnings)
     })
 }
 

@@ -75,7 +75,7 @@ impl Api {
     pub(super) fn show<T: DeserializeOwned>(
         &self,
         path: &str,
-        table: impl FnOnce(T) -> String,
+        table: impl FnOnce(&T) -> String,
     ) -> anyhow::Result<()> {
         print(&self.text(path, table)?)
     }
@@ -84,7 +84,7 @@ impl Api {
     pub(super) fn text<T: DeserializeOwned>(
         &self,
         path: &str,
-        table: impl FnOnce(T) -> String,
+        table: impl FnOnce(&T) -> String,
     ) -> anyhow::Result<String> {
         let body = self.get(path)?;
         if self.json {
@@ -99,23 +99,33 @@ impl Api {
                 self.api
             )
         })?;
-        Ok(table(response))
+        Ok(table(&response))
     }
 
     pub(super) fn get(&self, path: &str) -> anyhow::Result<Bytes> {
         self.send(Method::GET, path, Bytes::new())
     }
 
+    /// Sends a POST request without a body.
+    pub(super) fn post(&self, path: &str) -> anyhow::Result<Bytes> {
+        self.send(Method::POST, path, Bytes::new())
+    }
+
+    /// Sends a DELETE request.
+    pub(super) fn delete(&self, path: &str) -> anyhow::Result<Bytes> {
+        self.send(Method::DELETE, path, Bytes::new())
+    }
+
     /// Prints the response to a change, as JSON or formatted by `text`.
     pub(super) fn print<T: DeserializeOwned>(
         &self,
         response: &Bytes,
-        text: impl FnOnce(T) -> String,
+        text: impl FnOnce(&T) -> String,
     ) -> anyhow::Result<()> {
         if self.json {
             print(&format!("{}\n", String::from_utf8_lossy(response)))
         } else {
-            print(&text(parsed(response)?))
+            print(&text(&parsed(response)?))
         }
     }
 

@@ -49,15 +49,12 @@ impl DnsArgs {
         if let Some(client) = self.client {
             return self
                 .api
-                .show(&format!("{DNS_EXPLAIN}?client={client}"), |found| {
-                    explanation_text(&found)
-                });
+                .show(&format!("{DNS_EXPLAIN}?client={client}"), explanation_text);
         }
         let query = self
             .site
             .map_or_else(String::new, |site| format!("?site={}", encoded(&site)));
-        self.api
-            .show(&format!("{DNS}{query}"), |status| status_text(&status))
+        self.api.show(&format!("{DNS}{query}"), status_text)
     }
 }
 

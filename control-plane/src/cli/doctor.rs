@@ -20,7 +20,7 @@ pub(super) fn run(api: &Api) -> anyhow::Result<ExitCode> {
     let answer = api.get(DOCTOR)?;
     let report: Report = parsed(&answer)?;
     let now_ms = Clock::system().unix_ms();
-    api.print(&answer, |report: Report| text(&report, now_ms))?;
+    api.print(&answer, |report| text(report, now_ms))?;
     let is_bad = report.problems.iter().any(|one| one.kind == Severity::Bad);
     Ok(if is_bad {
         ExitCode::from(FAILED)

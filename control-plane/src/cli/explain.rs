@@ -36,7 +36,7 @@ impl Explain {
         let headers = self.header.iter().map(|header| encoded(header));
         path.extend(headers.map(|header| format!("&header={header}")));
         path.extend(self.client.map(|client| format!("&client={client}")));
-        self.api.show(&path, |explanation| text(&explanation))
+        self.api.show(&path, text)
     }
 }
 

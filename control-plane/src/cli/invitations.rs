@@ -3,7 +3,6 @@
 use std::io::{self, IsTerminal as _};
 
 use axum::http::Method;
-use bytes::Bytes;
 use clap::Args;
 use runtime::clock::Clock;
 use settings::quantity::Span;
@@ -47,7 +46,7 @@ impl InviteArgs {
             urls: self.url,
         };
         let created = self.api.send(Method::POST, INVITATIONS, json(&request))?;
-        self.api.print(&created, |created: NewInvitation| {
+        self.api.print(&created, |created: &NewInvitation| {
             for warning in &created.warnings {
                 print_stderr(&format!("warning: {warning}"));
             }
@@ -76,13 +75,13 @@ impl InviteArgs {
 /// Prints all invitations.
 pub(super) fn list(api: &Api) -> anyhow::Result<()> {
     let now_ms = Clock::system().unix_ms();
-    api.show(INVITATIONS, |list| invitations_table(&list, now_ms))
+    api.show(INVITATIONS, |list| invitations_table(list, now_ms))
 }
 
 /// Withdraws an invitation.
 pub(super) fn withdraw(id: &str, api: &Api) -> anyhow::Result<()> {
-    let response = api.send(Method::DELETE, &path_of(INVITATIONS, id), Bytes::new())?;
-    api.print(&response, |one: InvitationStatus| {
+    let response = api.delete(&path_of(INVITATIONS, id))?;
+    api.print(&response, |one: &InvitationStatus| {
         format!("invitation {} is withdrawn\n", one.id)
     })
 }

@@ -6,13 +6,17 @@ use std::{
 };
 
 use anyhow::bail;
-use axum::http::Method;
-use bytes::Bytes;
 use clap::{Args, Subcommand};
 use membership::node::{Load, NodeId};
 use wire::{DrainResponse, NODES, NodesResponse};
 
-use super::{Api, client::parsed, invitations, pause, secret, tables::nodes_table, watch::Watch};
+use super::{
+    Api,
+    client::parsed,
+    invitations, pause, secret,
+    tables::{nodes_table, warning_lines},
+    watch::Watch,
+};
 use crate::api::trust::{ForgottenEdge, TrustOutcome};
 
 /// Maximum time that `drain --wait` waits, in seconds.
@@ -92,38 +96,38 @@ enum Change {
 
 impl Nodes {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let (method, id, wait, api) = match self.command {
-            None => {
-                return self
-                    .watch
-                    .show(&self.api, NODES, |response| nodes_table(&response));
-            }
-            Some(Change::Invite(invite)) => return invite.run(),
-            Some(Change::Invitations(api)) => return invitations::list(&api),
-            Some(Change::Withdraw { id, api }) => return invitations::withdraw(&id, &api),
-            Some(Change::Drain { id, wait, api }) => (Method::POST, id, wait, api),
-            Some(Change::Resume { id, api }) => (Method::DELETE, id, false, api),
-            Some(Change::Forget { id, api }) => {
-                let response =
-                    api.send(Method::POST, &format!("{NODES}/{id}/forget"), Bytes::new())?;
-                return api.print(&response, |edge: ForgottenEdge| {
-                    format!("{} is forgotten\n", edge.node)
-                });
-            }
-            Some(Change::Adopt(api)) => return super::backup::adopt(&api),
-            Some(Change::Revoke { id, yes, api }) => return revoke(&id, yes, &api),
-            Some(Change::Readmit { id, api }) => {
-                let path = format!("{NODES}/{id}/readmit");
-                let response = api.send(Method::POST, &path, Bytes::new())?;
-                return api.print(&response, |verdict| trust_text(&verdict));
-            }
+        let Some(command) = self.command else {
+            return self.watch.show(&self.api, NODES, nodes_table);
         };
-        let response = api.send(method, &format!("{NODES}/{id}/drain"), Bytes::new())?;
-        api.print(&response, drain_text)?;
-        if wait {
-            wait_until_idle(&id, &api)?;
+        match command {
+            Change::Invite(invite) => invite.run(),
+            Change::Invitations(api) => invitations::list(&api),
+            Change::Withdraw { id, api } => invitations::withdraw(&id, &api),
+            Change::Drain { id, wait, api } => {
+                let response = api.post(&format!("{NODES}/{id}/drain"))?;
+                api.print(&response, drain_text)?;
+                if wait {
+                    wait_until_idle(&id, &api)?;
+                }
+                Ok(())
+            }
+            Change::Resume { id, api } => {
+                let response = api.delete(&format!("{NODES}/{id}/drain"))?;
+                api.print(&response, drain_text)
+            }
+            Change::Forget { id, api } => {
+                let response = api.post(&format!("{NODES}/{id}/forget"))?;
+                api.print(&response, |edge: &ForgottenEdge| {
+                    format!("{} is forgotten\n", edge.node)
+                })
+            }
+            Change::Adopt(api) => super::backup::adopt(&api),
+            Change::Revoke { id, yes, api } => revoke(&id, yes, &api),
+            Change::Readmit { id, api } => {
+                let response = api.post(&format!("{NODES}/{id}/readmit"))?;
+                api.print(&response, trust_text)
+            }
         }
-        Ok(())
     }
 }
 
@@ -151,8 +155,8 @@ fn revoke(id: &NodeId, yes: bool, api: &Api) -> anyhow::Result<()> {
     if !yes && !confirm(id)? {
         bail!("cancelled; {id} is still trusted");
     }
-    let response = api.send(Method::POST, &format!("{NODES}/{id}/revoke"), Bytes::new())?;
-    api.print(&response, |verdict| trust_text(&verdict))?;
+    let response = api.post(&format!("{NODES}/{id}/revoke"))?;
+    api.print(&response, trust_text)?;
     let verdict: TrustOutcome = parsed(&response)?;
     if verdict.knows_secret {
         // A warning has already explained why the secret was not rotated.
@@ -178,22 +182,14 @@ fn trust_text(verdict: &TrustOutcome) -> String {
     } else {
         "is revoked"
     };
-    let mut text = format!("{} {what}\n", verdict.node);
-    for warning in &verdict.warnings {
-        text.push_str(&format!("warning: {warning}\n"));
-    }
-    text
+    format!("{} {what}\n", verdict.node) + &warning_lines(&verdict.warnings)
 }
 
-fn drain_text(done: DrainResponse) -> String {
+fn drain_text(done: &DrainResponse) -> String {
     let what = if done.drained {
         "is drained: it still serves the requests that it gets"
     } else {
         "is back in rotation"
     };
-    let mut text = format!("edge {} {what}\n", done.node);
-    for warning in done.warnings {
-        text.push_str(&format!("warning: {warning}\n"));
-    }
-    text
+    format!("edge {} {what}\n", done.node) + &warning_lines(&done.warnings)
 }

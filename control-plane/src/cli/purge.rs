@@ -217,7 +217,7 @@ impl PurgeCommand {
             Wait::None => response,
             _ => self.watch(response)?,
         };
-        self.api.print(&response, |status| status_text(&status))?;
+        self.api.print(&response, status_text)?;
         let status: PurgeStatus = parsed(&response)?;
         let done = acknowledged(&status);
         let is_enough = match self.wait {
@@ -291,11 +291,9 @@ impl PurgesCommand {
                     Some(after) => format!("{PURGES}?after={after}&limit={limit}"),
                     None => format!("{PURGES}?last={limit}"),
                 };
-                watch.show(api, &path, |page| page_text(&page))
+                watch.show(api, &path, page_text)
             }
-            Self::Show { seq, watch, api } => {
-                watch.show(api, &purge_path(*seq), |status| status_text(&status))
-            }
+            Self::Show { seq, watch, api } => watch.show(api, &purge_path(*seq), status_text),
         }
     }
 }

@@ -79,7 +79,7 @@ impl Requests {
             );
         }
         self.api
-            .show(&path, |recent| text(&recent, self.by.as_deref()))
+            .show(&path, |recent| text(recent, self.by.as_deref()))
     }
 }
 

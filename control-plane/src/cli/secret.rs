@@ -6,7 +6,6 @@ use std::{
 };
 
 use axum::http::Method;
-use bytes::Bytes;
 use clap::Subcommand;
 use crypto::secret::read_for_import;
 use membership::node::NodeId;
@@ -49,19 +48,19 @@ impl Secret {
     pub(super) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Rotate(api) => {
-                api.send(Method::POST, ROTATE, Bytes::new())?;
+                api.post(ROTATE)?;
                 finish(&api)
             }
             Self::Import { file, api } => import(&file, &api),
-            Self::Status(api) => api.show(ROTATE, |status: RotationStatus| text(&status)),
+            Self::Status(api) => api.show(ROTATE, text),
         }
     }
 }
 
 fn import(file: &Path, api: &Api) -> anyhow::Result<()> {
     let response = api.send(Method::POST, SECRET_IMPORT, json(&read_for_import(file)?))?;
-    api.print(&response, |ImportedSecret { in_use }| {
-        let text = if in_use {
+    api.print(&response, |imported: &ImportedSecret| {
+        let text = if imported.in_use {
             "the control plane uses this secret\n"
         } else {
             "the control plane keeps its secret, and uses this one only to decrypt older data\n\
@@ -97,7 +96,7 @@ pub(super) fn finish(api: &Api) -> anyhow::Result<()> {
             break response;
         }
     };
-    api.print(&response, |status: RotationStatus| text(&status))?;
+    api.print(&response, text)?;
     let status: RotationStatus = parsed(&response)?;
     match status.state {
         State::Done => Ok(()),

@@ -141,10 +141,9 @@ pub(super) struct ChangeOptions {
 
 impl SitesCommand {
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
-        let done = |()| ExitCode::SUCCESS;
         match self {
-            Self::List(api) => api.show(SITES, |response| sites_table(&response)).map(done),
-            Self::Show { name, version, api } => show(name, *version, api).map(done),
+            Self::List(api) => api.show(SITES, sites_table),
+            Self::Show { name, version, api } => show(name, *version, api),
             Self::Maintenance {
                 name,
                 except,
@@ -153,7 +152,7 @@ impl SitesCommand {
             } => {
                 let except = except.clone();
                 let on = (!off).then(|| json(&Maintenance { except }));
-                changing.switch(name, "maintenance", on).map(done)
+                changing.switch(name, "maintenance", on)
             }
             Self::Develop {
                 name,
@@ -161,62 +160,54 @@ impl SitesCommand {
                 changing,
             } => {
                 let on = (!off).then(|| Bytes::from_static(b"{}"));
-                changing.switch(name, "develop", on).map(done)
+                changing.switch(name, "develop", on)
             }
             Self::History { name, api } => {
                 let path = format!("{}/history", site_path(name));
-                api.show(&path, |history| history_table(&history)).map(done)
+                api.show(&path, history_table)
             }
             Self::Rollback {
                 name,
                 version,
-                changing: options,
+                changing,
             } => {
                 let wanted = json(&SiteRollback { version: *version });
                 let path = format!("{}/rollback", site_path(name));
-                options.print(&options.send(Method::POST, &path, wanted, "skip")?)
+                let response = changing.send(Method::POST, &path, wanted, "skip")?;
+                changing.api.print(&response, changed_text)
             }
             Self::Adopt {
                 name,
                 preview,
                 changing,
-            } => adopt(name, preview, changing).map(done),
+            } => adopt(name, preview, changing),
             Self::Delete {
                 name,
                 preview,
-                changing: options,
+                changing,
             } => {
                 let path = site_path(name);
-                let send = |mode: &str| options.send(Method::DELETE, &path, Bytes::new(), mode);
-                options.print(&preview.change(send)?)
+                let send = |mode: &str| changing.send(Method::DELETE, &path, Bytes::new(), mode);
+                changing.api.print(&preview.change(send)?, changed_text)
             }
             Self::Apply {
                 file,
-                dry_run: false,
+                dry_run,
                 preview,
-                changing: options,
-            } => apply(file, preview, options),
-            Self::Apply {
-                file,
-                preview,
-                changing: options,
-                ..
+                changing,
             } => {
-                let api = &options.api;
-                compare(api, &check_file(file, api, preview.mode())?.1)
+                if *dry_run {
+                    return compare(file, &changing.api, preview.mode());
+                }
+                apply(file, preview, changing)
             }
-            Self::Diff { file, api } => compare(api, &check_file(file, api, "skip")?.1),
-        }
+            Self::Diff { file, api } => return compare(file, api, "skip"),
+        }?;
+        Ok(ExitCode::SUCCESS)
     }
 }
 
 impl ChangeOptions {
-    /// Prints the effect of a change.
-    fn print(&self, response: &Bytes) -> anyhow::Result<ExitCode> {
-        self.api.print(response, |changed| changed_text(&changed))?;
-        Ok(ExitCode::SUCCESS)
-    }
-
     /// Turns a switch on with this request body, or off without one, and prints the site's switches.
     fn switch(&self, name: &str, switch: &str, on: Option<Bytes>) -> anyhow::Result<()> {
         let path = format!("{}/{switch}", site_path(name));
@@ -224,11 +215,11 @@ impl ChangeOptions {
             Some(body) => self.send(Method::PUT, &path, body, "skip")?,
             None => self.send(Method::DELETE, &path, Bytes::new(), "skip")?,
         };
-        self.api.print(&response, |switches: Switches| {
+        self.api.print(&response, |switches: &Switches| {
             if switches.is_off() {
                 format!("{name}: maintenance and development mode are off\n")
             } else {
-                switches_text(name, &switches)
+                switches_text(name, switches)
             }
         })
     }
@@ -250,25 +241,23 @@ impl ChangeOptions {
 fn adopt(name: &str, preview: &PreviewOptions, options: &ChangeOptions) -> anyhow::Result<()> {
     let path = format!("{}/adopt", site_path(name));
     let response = preview.change(|mode| options.send(Method::POST, &path, Bytes::new(), mode))?;
-    options.api.print(&response, |adopted: SiteChangeResponse| {
-        let result = if adopted.changed {
-            "is adopted; remove it from the configuration file, where it is now ignored"
-        } else {
-            "is already managed through the API"
-        };
-        format!(
-            "{}site {} {result}\n",
-            warnings_text(&adopted),
-            adopted.site
-        )
-    })
+    options
+        .api
+        .print(&response, |adopted: &SiteChangeResponse| {
+            let result = if adopted.changed {
+                "is adopted; remove it from the configuration file, where it is now ignored"
+            } else {
+                "is already managed through the API"
+            };
+            format!("{}site {} {result}\n", warnings_text(adopted), adopted.site)
+        })
 }
 
 /// Prints a site as TOML, with its switches as comments.
 fn show(name: &str, version: Option<u64>, api: &Api) -> anyhow::Result<()> {
     let query = version.map_or_else(String::new, |v| format!("?version={v}"));
     let format_site =
-        |site: Site| toml::to_string_pretty(&site).unwrap_or_else(|e| format!("{e}\n"));
+        |site: &Site| toml::to_string_pretty(site).unwrap_or_else(|e| format!("{e}\n"));
     let site = api.text(&format!("{}{query}", site_path(name)), format_site)?;
     if api.json || version.is_some() {
         return print(&site);
@@ -378,8 +367,9 @@ fn apply_error(error: anyhow::Error, sites: &[FileSite]) -> anyhow::Error {
 }
 
 /// Shows what a file would change.
-fn compare(api: &Api, checked: &[SiteChangeResponse]) -> anyhow::Result<ExitCode> {
-    show_all(api, checked, false)?;
+fn compare(file: &SiteFile, api: &Api, preview: &str) -> anyhow::Result<ExitCode> {
+    let (_, checked) = check_file(file, api, preview)?;
+    show_all(api, &checked, false)?;
     Ok(if checked.iter().any(|site| site.changed) {
         ExitCode::from(DIFFERS)
     } else {
@@ -388,11 +378,7 @@ fn compare(api: &Api, checked: &[SiteChangeResponse]) -> anyhow::Result<ExitCode
 }
 
 /// Creates or replaces the sites of a file, all or none.
-fn apply(
-    file: &SiteFile,
-    preview: &PreviewOptions,
-    options: &ChangeOptions,
-) -> anyhow::Result<ExitCode> {
+fn apply(file: &SiteFile, preview: &PreviewOptions, options: &ChangeOptions) -> anyhow::Result<()> {
     let (sites, checked) = check_file(file, &options.api, "skip")?;
     let differing = sites
         .into_iter()
@@ -412,8 +398,7 @@ fn apply(
     let all: Vec<_> = all
         .map(|site| applied.remove(&site.site).unwrap_or_else(|| site.clone()))
         .collect();
-    show_all(&options.api, &all, true)?;
-    Ok(ExitCode::SUCCESS)
+    show_all(&options.api, &all, true)
 }
 
 /// Prints what several changes have done, or would do.

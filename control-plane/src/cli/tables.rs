@@ -1,9 +1,9 @@
 //! Human-readable tables that fit 80 columns, however long the node names are.
 
-use std::collections::BTreeMap;
-
 use membership::node::{NodeId, Phase, Role};
 use wire::{EdgesResponse, LinkKind, NodeStatus, NodesResponse, PeersResponse, Place};
+
+use crate::doctor::clock_offsets;
 
 pub(super) fn nodes_table(response: &NodesResponse) -> String {
     let rows = response.nodes.iter().map(|node| {
@@ -43,17 +43,7 @@ pub(super) fn nodes_table(response: &NodesResponse) -> String {
 /// Formats the notes below the node table, about anything that needs attention.
 fn notes_on_nodes(response: &NodesResponse) -> String {
     let mut text = String::new();
-    let known = response
-        .nodes
-        .iter()
-        .filter(|node| node.alive && node.clock_ahead_s != 0);
-    let known = known.map(|node| (&node.id, node.clock_ahead_s));
-    let unheard = response
-        .clocks_off
-        .iter()
-        .map(|off| (&off.node, off.ahead_s));
-    let off: BTreeMap<_, _> = known.chain(unheard).collect();
-    for (id, ahead_s) in off {
+    for (id, ahead_s) in clock_offsets(response.nodes.iter(), &response.clocks_off) {
         let direction = if ahead_s > 0 { "ahead" } else { "behind" };
         let by = ahead_s.unsigned_abs();
         text +=
@@ -190,6 +180,14 @@ pub(super) fn per_second(bytes: u64) -> String {
         1_000_000..1_000_000_000 => format!("{}MB", bytes / 1_000_000),
         _ => format!("{}GB", bytes / 1_000_000_000),
     }
+}
+
+/// Formats the warnings of a response, one on each line.
+pub(super) fn warning_lines(warnings: &[String]) -> String {
+    let lines = warnings
+        .iter()
+        .map(|warning| format!("warning: {warning}\n"));
+    lines.collect()
 }
 
 /// Replaces control characters with spaces, for text that comes from other programs.

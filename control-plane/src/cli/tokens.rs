@@ -111,15 +111,15 @@ impl Tokens {
                 let created = api.send(Method::POST, TOKENS, json(&request))?;
                 show(&created, &api, "created")
             }
-            Self::List(api) => api.show(TOKENS, |list| tokens_table(&list, now_ms())),
+            Self::List(api) => api.show(TOKENS, |list| tokens_table(list, now_ms())),
             Self::Rotate { id, grace, api } => {
                 let path = format!("{}/rotate", token_path(&id));
                 let created = api.send(Method::POST, &path, json(&TokenRotation { grace }))?;
                 show(&created, &api, "has a new secret")
             }
             Self::Revoke { id, api } => {
-                let response = api.send(Method::DELETE, &token_path(&id), Bytes::new())?;
-                api.print(&response, |status: TokenStatus| {
+                let response = api.delete(&token_path(&id))?;
+                api.print(&response, |status: &TokenStatus| {
                     format!("token {} ({}) is revoked\n", status.id, status.name)
                 })
             }
@@ -173,7 +173,7 @@ fn advice(dir: &Path) -> String {
 }
 
 fn show(created: &Bytes, api: &Api, what: &str) -> anyhow::Result<()> {
-    api.print(created, |created: NewToken| {
+    api.print(created, |created: &NewToken| {
         let TokenStatus { id, name, role, .. } = &created.status;
         print_stderr(&format!(
             "Token {id} ({name}, {role}) {what}. It is shown only now: keep it, and send it as\n\

@@ -55,7 +55,7 @@ impl Top {
         let site = site.map_or_else(String::new, |site| format!("&site={site}"));
         let path = format!("{TOP}?minutes={MINUTES}{site}");
         if self.once || self.api.json || !io::stdout().is_terminal() {
-            return self.api.show(&path, |response| screen(&response, LINES));
+            return self.api.show(&path, |response| screen(response, LINES));
         }
         let lines = tcgetwinsize(io::stdout()).map_or(LINES, |size| {
             (usize::from(size.ws_row).saturating_sub(LINES_AROUND) / 4).clamp(2, LINES)
@@ -64,7 +64,7 @@ impl Top {
         let (sender, responses) = sync_channel(1);
         thread::spawn(move || {
             while sender
-                .send(self.api.text(&path, |response| screen(&response, lines)))
+                .send(self.api.text(&path, |response| screen(response, lines)))
                 .is_ok()
             {
                 pause(REFRESH_INTERVAL);

@@ -1,7 +1,6 @@
 //! `control-plane tunnels`: creates, lists and deletes tunnels.
 
 use axum::http::Method;
-use bytes::Bytes;
 use clap::Subcommand;
 
 use super::{Api, client::path_of, table, tokens::print_stderr};
@@ -41,18 +40,20 @@ impl Tunnels {
                          edge-node connect TOKEN --to http://localhost:3000\nand in the site, write\n  \
                          origins = [{{ url = \"http://localhost:3000\", tunnel = \"{name}\" }}]"
                     ));
-                    format!("{}\n", token.unwrap_or_default())
+                    format!("{}\n", token.as_deref().unwrap_or_default())
                 })
             }
-            Self::List(api) => api.show(TUNNELS, |list| tunnels_table(&list)),
+            Self::List(api) => api.show(TUNNELS, tunnels_table),
             Self::Delete { name, api } => {
-                let deleted = api.send(Method::DELETE, &path_of(TUNNELS, &name), Bytes::new())?;
+                let deleted = api.delete(&path_of(TUNNELS, &name))?;
                 api.print(&deleted, |TunnelStatus { name, sites, .. }| {
-                    match sites.join(", ") {
-                        sites if sites.is_empty() => format!("tunnel {name} is deleted\n"),
-                        sites => {
-                            format!("tunnel {name} is deleted; it is still named in: {sites}\n")
-                        }
+                    if sites.is_empty() {
+                        format!("tunnel {name} is deleted\n")
+                    } else {
+                        format!(
+                            "tunnel {name} is deleted; it is still named in: {}\n",
+                            sites.join(", ")
+                        )
                     }
                 })
             }

@@ -72,7 +72,7 @@ impl Usage {
             return print(&String::from_utf8_lossy(&text));
         }
         self.api
-            .show(&self.path(), |response| report(&response, self.by))
+            .show(&self.path(), |response| report(response, self.by))
     }
 
     fn path(&self) -> String {

@@ -65,23 +65,21 @@ pub(super) struct WarmArgs {
 impl WarmArgs {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if self.jobs {
-            let table = |list| jobs_table(&list);
-            return self.watch.show(&self.api, WARM, table);
+            return self.watch.show(&self.api, WARM, jobs_table);
         }
         if let (true, Some(id)) = (self.watch.is_enabled(), &self.status) {
-            let text = |status| status_text(&status);
-            return self.watch.show(&self.api, &job_path(id), text);
+            return self.watch.show(&self.api, &job_path(id), status_text);
         }
         let response = match (&self.status, &self.cancel) {
             (Some(id), _) => self.api.get(&job_path(id))?,
-            (_, Some(id)) => self.api.send(Method::DELETE, &job_path(id), Bytes::new())?,
+            (_, Some(id)) => self.api.delete(&job_path(id))?,
             (None, None) => self.start()?,
         };
         if !self.wait {
-            return self.api.print(&response, |status| status_text(&status));
+            return self.api.print(&response, status_text);
         }
         let response = self.watch(response)?;
-        self.api.print(&response, |status| status_text(&status))?;
+        self.api.print(&response, status_text)?;
         let status: WarmStatus = parsed(&response)?;
         let failed: usize = status.nodes.iter().map(|node| node.failed).sum();
         match status.state {

@@ -33,7 +33,7 @@ impl Watch {
         self,
         api: &Api,
         path: &str,
-        table: impl Fn(T) -> String,
+        table: impl Fn(&T) -> String,
     ) -> anyhow::Result<()> {
         if !self.watch {
             return api.show(path, table);

@@ -7,7 +7,7 @@ use wire::NodeStatus;
 
 use super::Finding;
 use crate::doctor::{
-    Facts, Health, NodeFacts, Severity,
+    Facts, Health, NodeFacts, Severity, clock_offsets,
     format::{list, sentence, span},
 };
 
@@ -32,11 +32,10 @@ const MOVED_HINT: &str = "If the control plane has a new address, run `control-p
 
 /// Returns the nodes with wrong clocks, each with the seconds by which it is ahead of this control plane.
 fn clocks_off(facts: &Facts) -> BTreeMap<&NodeId, i64> {
-    let known = facts.nodes.iter().map(|node| &node.status);
-    let known = known.filter(|node| node.alive && node.clock_ahead_s != 0);
-    let known = known.map(|node| (&node.id, node.clock_ahead_s));
-    let unheard = facts.clocks_off.iter().map(|off| (&off.node, off.ahead_s));
-    known.chain(unheard).collect()
+    clock_offsets(
+        facts.nodes.iter().map(|node| &node.status),
+        &facts.clocks_off,
+    )
 }
 
 pub(super) fn clocks(facts: &Facts) -> Vec<Finding> {
