@@ -88,9 +88,8 @@ fn statuses(app: &App) -> Vec<OriginStatus> {
 /// Returns the origin failures that edges have reported, by site and URL.
 fn failures(facts: &Facts) -> BTreeMap<(&str, &str), &str> {
     let reported = facts
-        .health_reports()
-        .flat_map(|(_, health)| &health.origins);
-    let reported = reported.map(|one| ((&*one.site, &*one.origin), &*one.what));
+        .origin_problems()
+        .map(|one| ((&*one.site, &*one.origin), &*one.what));
     reported.collect()
 }
 

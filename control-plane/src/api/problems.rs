@@ -242,9 +242,7 @@ async fn recent_traffic(app: &App, now_ms: u64) -> BTreeMap<Arc<str>, Traffic> {
 /// Adds the histories of the sites whose visitors fail.
 async fn add_histories(app: &App, facts: &mut Facts) {
     let regressions = facts.memory.regressions().iter().map(|(_, one)| &one.site);
-    let origins = facts
-        .health_reports()
-        .flat_map(|(_, health)| &health.origins);
+    let origins = facts.origin_problems();
     let with_errors = facts
         .traffic
         .iter()

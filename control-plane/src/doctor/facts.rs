@@ -195,6 +195,17 @@ impl Facts {
         nodes.filter(|node| node.status.alive && node.status.role == Role::Edge)
     }
 
+    /// Returns the statuses of all nodes, including those that are gone.
+    pub(super) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes.iter().map(|node| &node.status)
+    }
+
+    /// Returns the origin failures that the edges report.
+    pub(crate) fn origin_problems(&self) -> impl Iterator<Item = &wire::OriginProblem> {
+        self.health_reports()
+            .flat_map(|(_, health)| &health.origins)
+    }
+
     /// Returns the overloaded origins that the edges report.
     pub(crate) fn overloads(&self) -> impl Iterator<Item = &Overload> {
         (self.health_reports()).flat_map(|(_, health)| &health.overloads)

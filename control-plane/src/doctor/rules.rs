@@ -37,7 +37,7 @@ impl Finding {
     fn new(
         id: impl Into<String>,
         kind: Severity,
-        summary: String,
+        summary: impl Into<String>,
         hint: impl Into<String>,
     ) -> Self {
         Self {
@@ -45,9 +45,25 @@ impl Finding {
             kind,
             node: None,
             since: None,
-            summary,
+            summary: summary.into(),
             hint: hint.into(),
             href: "#/problems".to_owned(),
+        }
+    }
+
+    fn bad(id: impl Into<String>, summary: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(id, Severity::Bad, summary, hint)
+    }
+
+    fn warn(id: impl Into<String>, summary: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(id, Severity::Warn, summary, hint)
+    }
+
+    /// Links the finding to a page of the control room.
+    fn on_page(self, href: impl Into<String>) -> Self {
+        Self {
+            href: href.into(),
+            ..self
         }
     }
 
@@ -63,10 +79,7 @@ impl Finding {
 
     /// Links the finding to a site.
     fn of_site(self, site: &str) -> Self {
-        Self {
-            href: site_page(site),
-            ..self
-        }
+        self.on_page(site_page(site))
     }
 
     /// Sets when the problem began.
@@ -153,17 +166,14 @@ pub(super) fn run_all(facts: &Facts) -> Vec<Finding> {
 /// Points a finding at the problems page if its node has no page: the control room has pages only for edges in gossip.
 fn with_page(finding: Finding, facts: &Facts) -> Finding {
     let has_page = |id: &str| {
-        let mut nodes = facts.nodes.iter().map(|node| &node.status);
+        let mut nodes = facts.statuses();
         nodes.any(|node| node.role == Role::Edge && node.id.as_str() == id)
     };
     let edge = finding.href.strip_prefix("#/edges/");
     if edge.is_none_or(has_page) {
         finding
     } else {
-        Finding {
-            href: "#/problems".to_owned(),
-            ..finding
-        }
+        finding.on_page("#/problems")
     }
 }
 

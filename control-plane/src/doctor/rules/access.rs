@@ -1,7 +1,7 @@
 //! Rules about who can read the API and the sites, and what tokens have changed. No I/O.
 
 use super::Finding;
-use crate::doctor::{Facts, Severity, format::sentence};
+use crate::doctor::{Facts, format::sentence};
 
 /// Reports an API that other machines can read without a token.
 pub(super) fn public_api(facts: &Facts) -> Vec<Finding> {
@@ -12,7 +12,7 @@ pub(super) fn public_api(facts: &Facts) -> Vec<Finding> {
         let summary = format!("anyone who can reach the API of {me} at {address} can read the sites and their origins");
         let hint = "Set `public_read = false` under `[api]` in its configuration file, and reload it. Edges are not \
             affected. Other readers need a token: `control-plane tokens create --name NAME --role read`.";
-        Finding::new(format!("public-read-{me}"), Severity::Warn, summary, hint).at(me)
+        Finding::warn(format!("public-read-{me}"), summary, hint).at(me)
     });
     found.collect()
 }
@@ -22,7 +22,7 @@ pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
     let found = facts.overreaching.iter().map(|(id, name)| {
         let summary = format!("the certificate {id} is also for {name}, but the token that uploaded it is for other sites");
         let hint = format!("Check it, then upload a renewed or corrected one with an admin token: `control-plane certificates put {id}`.");
-        Finding::new(format!("overreaching-{id}"), Severity::Warn, summary, hint)
+        Finding::warn(format!("overreaching-{id}"), summary, hint)
     });
     found.collect()
 }
@@ -31,13 +31,7 @@ pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
 pub(super) fn mistakes(facts: &Facts) -> Vec<Finding> {
     let found = facts.access_mistakes.iter().map(|(site, mistake)| {
         let summary = format!("an access rule of {site} does not work as intended");
-        Finding::new(
-            format!("access-{site}"),
-            Severity::Bad,
-            summary,
-            sentence(mistake),
-        )
-        .of_site(site)
+        Finding::bad(format!("access-{site}"), summary, sentence(mistake)).of_site(site)
     });
     found.collect()
 }

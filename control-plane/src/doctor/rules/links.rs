@@ -11,7 +11,7 @@ use wire::{LinkKind, RefusedLink};
 
 use super::Finding;
 use crate::doctor::{
-    Facts, OLDER_SECRET, Severity,
+    Facts, OLDER_SECRET,
     format::{list, sentence},
 };
 
@@ -22,8 +22,9 @@ const ROTATION_MS_MAX: u64 = 20_000;
 
 /// Finds nodes whose links are all unencrypted.
 pub(super) fn plain(facts: &Facts) -> Vec<Finding> {
-    let nodes = facts.nodes.iter().map(|node| &node.status);
-    let plain = nodes.filter(|node| node.alive && node.link == Some(LinkKind::Clear));
+    let plain = facts
+        .statuses()
+        .filter(|node| node.alive && node.link == Some(LinkKind::Clear));
     let plain: Vec<_> = plain.map(|node| &node.id).collect();
     if plain.is_empty() {
         return Vec::new();
@@ -34,10 +35,7 @@ pub(super) fn plain(facts: &Facts) -> Vec<Finding> {
     );
     let hint = "Upgrade these nodes. Until then, anyone on the network path can read and modify their traffic. \
         Afterwards, unencrypted connections are refused.";
-    vec![Finding {
-        href: "#/edges".to_owned(),
-        ..Finding::new("clear", Severity::Warn, summary, hint)
-    }]
+    vec![Finding::warn("clear", summary, hint).on_page("#/edges")]
 }
 
 /// Finds remote addresses whose node-to-node connections this control plane or an edge has refused.
@@ -68,7 +66,7 @@ pub(super) fn refused(facts: &Facts) -> Vec<Finding> {
             "{} This is reported for ten minutes after the last refusal.",
             sentence(why)
         );
-        Finding::new(format!("link-{other}"), Severity::Warn, summary, hint)
+        Finding::warn(format!("link-{other}"), summary, hint)
     };
     all.into_iter().map(finding).collect()
 }
@@ -84,7 +82,7 @@ pub(super) fn older_secret(facts: &Facts) -> Vec<Finding> {
     let refused = facts.refused.iter().filter(|link| link.why == reason);
     let refused = BTreeSet::from_iter(refused.map(|link| host(&link.other)));
     let members = BTreeSet::from_iter(facts.edges().map(|node| host(&node.status.peer)));
-    let absent = facts.nodes.iter().map(|node| &node.status).filter(|node| {
+    let absent = facts.statuses().filter(|node| {
         node.role == Role::Edge
             && !node.alive
             && !facts.untrusted.contains(&node.id)
@@ -98,22 +96,20 @@ pub(super) fn older_secret(facts: &Facts) -> Vec<Finding> {
              `control-plane secret import FILE`.",
             list(&refused, NODES_SHOWN_MAX)
         );
-        return vec![Finding::new(OLDER_SECRET, Severity::Bad, summary, hint)];
+        return vec![Finding::bad(OLDER_SECRET, summary, hint)];
     }
     Vec::new()
 }
 
 /// Finds keys in the store that no known secret decrypts.
 pub(super) fn unreadable_keys(facts: &Facts) -> Vec<Finding> {
+    if !facts.has_unreadable_keys {
+        return Vec::new();
+    }
     let summary = "the internal CA or the ACME account is encrypted with an unknown secret";
     let hint = "No certificate can be issued. If you have the secret of that time, run `control-plane secret import \
         FILE`. Otherwise `control-plane restore --from-edges` creates new keys.";
-    let finding = || Finding::new("unreadable-keys", Severity::Bad, summary.to_owned(), hint);
-    facts
-        .has_unreadable_keys
-        .then(finding)
-        .into_iter()
-        .collect()
+    vec![Finding::bad("unreadable-keys", summary, hint)]
 }
 
 /// Reports a cluster secret that is still in use some time after a node that knows it was revoked.
@@ -124,7 +120,7 @@ pub(super) fn exposed_secret(facts: &Facts) -> Vec<Finding> {
         let summary = format!("the revoked node {id} still knows the cluster secret");
         let hint = "It can rejoin under another name. The control plane retries the rotation while all known edges are \
             online. `control-plane secret rotate` tries now, and shows what prevents it.";
-        Finding::new("exposed-secret", Severity::Bad, summary, hint).since(Some(*at))
+        Finding::bad("exposed-secret", summary, hint).since(Some(*at))
     });
     found.collect()
 }
@@ -137,15 +133,17 @@ pub(super) fn exposed_tunnels(facts: &Facts) -> Vec<Finding> {
             "It can pose as the origin or as an edge. Get a new token with `control-plane tunnels delete {name}` and \
              `control-plane tunnels create {name}`, and restart the connectors with it."
         );
-        Finding::new(format!("tunnel-{name}"), Severity::Bad, summary, hint)
+        Finding::bad(format!("tunnel-{name}"), summary, hint)
     });
     found.collect()
 }
 
 /// Finds nodes that have only an old cluster secret.
 pub(super) fn left_behind(facts: &Facts) -> Vec<Finding> {
-    let nodes = facts.nodes.iter().map(|node| &node.status);
-    let alive = nodes.filter(|node| node.alive).map(|node| &node.id);
+    let alive = facts
+        .statuses()
+        .filter(|node| node.alive)
+        .map(|node| &node.id);
     let alive: BTreeSet<_> = alive.collect();
     let missing = facts.left_behind.iter().filter(|id| !alive.contains(id));
     let found = missing.map(|id| {
@@ -153,7 +151,7 @@ pub(super) fn left_behind(facts: &Facts) -> Vec<Finding> {
         let hint = "Other nodes refuse it. If it is an edge, run `edge-node join TOKEN --no-start` there, with a \
             token from `control-plane nodes invite`, and restart it. If it is a control plane, its log says what to do. \
             If the node was removed permanently, this warning ends a day after the rotation.";
-        Finding::new(format!("secret-{id}"), Severity::Warn, summary, hint).at(id)
+        Finding::warn(format!("secret-{id}"), summary, hint).at(id)
     });
     found.collect()
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use wire::{CredentialName, LostHits};
 
 use super::Finding;
-use crate::doctor::{Facts, Severity, format::list};
+use crate::doctor::{Facts, format::list};
 
 /// Minimum number of lost hits that is reported.
 const REQUESTS_MIN: u64 = 20;
@@ -45,7 +45,7 @@ pub(super) fn unshared_playlists(facts: &Facts) -> Vec<Finding> {
         let hint = "If everybody may watch the stream, add a [[site.rule]] for its folder, such as `path = \"/live/*.m3u8\"` \
             (or *.mpd), with `ttl_override = \"5s\"` and `strip_cookies = true`. Keep protected playlists out of that \
             path: the origin can then no longer refuse or count single viewers, or choose CORS headers for each.";
-        Finding::new(format!("playlists-{site}"), Severity::Warn, summary, hint).of_site(site)
+        Finding::warn(format!("playlists-{site}"), summary, hint).of_site(site)
     };
     sites.into_iter().map(finding).collect()
 }
@@ -69,7 +69,7 @@ fn finding(site: &str, mut lost: LostHits) -> Option<Finding> {
             at a login."
             .to_owned(),
     };
-    Some(Finding::new(format!("lost-hits-{site}"), Severity::Warn, summary, hint).of_site(site))
+    Some(Finding::warn(format!("lost-hits-{site}"), summary, hint).of_site(site))
 }
 
 /// Returns the site key that declares those of `credentials` harmless which do not look like logins.

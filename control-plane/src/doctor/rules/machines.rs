@@ -29,18 +29,18 @@ fn disk(node: &NodeFacts) -> Option<Finding> {
         Health::Reported(health) => Some(health),
         _ => None,
     };
-    let finding = |kind, summary: String, hint: String| {
+    let finding = |kind, summary: String, hint: &str| {
         Some(Finding::new(format!("disk-{id}"), kind, summary, hint).at(id))
     };
     if health.is_some_and(|health| health.lacks_data_dir) {
         let summary = format!("the data directory of {id} is gone");
         let hint = "Mount it again, or restart the edge. Until then, it caches in memory only.";
-        return finding(Severity::Bad, summary, hint.to_owned());
+        return finding(Severity::Bad, summary, hint);
     }
     if health.is_some_and(|health| health.is_disk_still) {
         let summary = format!("the disk of {id} is stalled");
         let hint = "Check the machine's kernel log (`dmesg`): the disk or its controller is not responding.";
-        return finding(Severity::Bad, summary, hint.to_owned());
+        return finding(Severity::Bad, summary, hint);
     }
     let left = node
         .disk
@@ -54,7 +54,7 @@ fn disk(node: &NodeFacts) -> Option<Finding> {
             size(of)
         );
         let hint = "Delete other files on it, or lower the edge's `cache.disk`.";
-        return finding(Severity::Bad, summary, hint.to_owned());
+        return finding(Severity::Bad, summary, hint);
     }
     let usable = health?.disk_limit_bytes;
     let wanted = node.capacity_bytes;
@@ -73,7 +73,7 @@ fn disk(node: &NodeFacts) -> Option<Finding> {
         } else {
             "Other files are filling the disk: delete them, or lower the edge's `cache.disk`."
         };
-        return finding(Severity::Warn, summary, hint.to_owned());
+        return finding(Severity::Warn, summary, hint);
     }
     None
 }
@@ -91,7 +91,7 @@ pub(super) fn congestion_control(facts: &Facts) -> Vec<Finding> {
             format!("{id} cannot use BBR, so transfers over long or lossy paths are slow");
         let hint = "On its machine, run as root: `modprobe tcp_bbr && sysctl -w \
             net.ipv4.tcp_allowed_congestion_control=\"reno cubic bbr\"`. New connections then use BBR.";
-        Finding::new(format!("bbr-{id}"), Severity::Warn, summary, hint).at(id)
+        Finding::warn(format!("bbr-{id}"), summary, hint).at(id)
     };
     facts.edges().filter(lacks_bbr).map(finding).collect()
 }
@@ -102,7 +102,7 @@ pub(super) fn purges(facts: &Facts) -> Vec<Finding> {
         let id = &node.status.id;
         let summary = format!("{id} is {} behind", count(node.missing.count, "purge"));
         let hint = "Until it catches up, it may serve purged content. `control-plane purges show` shows the reason.";
-        let finding = Finding::new(format!("purges-{id}"), Severity::Bad, summary, hint).at(id);
+        let finding = Finding::bad(format!("purges-{id}"), summary, hint).at(id);
         finding.since(Some(node.missing.since))
     };
     behind.map(finding).collect()
@@ -110,10 +110,7 @@ pub(super) fn purges(facts: &Facts) -> Vec<Finding> {
 
 /// Reports the edges that get no purges from any control plane.
 pub(super) fn outages(facts: &Facts) -> Vec<Finding> {
-    let finding = |node: &NodeFacts| {
-        let Health::Reported(health) = &node.health else {
-            return None;
-        };
+    let found = facts.health_reports().filter_map(|(node, health)| {
         let (kind, effect) = match health.outage? {
             Outage::Serving => (Severity::Warn, "learns of purges only from other edges"),
             Outage::Revalidating => (Severity::Bad, "revalidates every hit with the origin"),
@@ -123,8 +120,8 @@ pub(super) fn outages(facts: &Facts) -> Vec<Finding> {
         let hint =
             "Check its `cluster.control_plane`, the firewall, and the control plane's store.";
         Some(Finding::new(format!("outage-{id}"), kind, summary, hint).at(id))
-    };
-    facts.edges().filter_map(finding).collect()
+    });
+    found.collect()
 }
 
 pub(super) fn store(facts: &Facts) -> Vec<Finding> {
@@ -139,12 +136,7 @@ pub(super) fn store(facts: &Facts) -> Vec<Finding> {
         let summary = format!("etcd is nearly full: {member} has {bytes} of {of}");
         let hint = "Defragment its members one by one (`etcdctl defrag`), or raise `--quota-backend-bytes`. At the \
                     limit it refuses every change.";
-        found.push(Finding::new(
-            format!("etcd-{member}"),
-            Severity::Warn,
-            summary,
-            hint,
-        ));
+        found.push(Finding::warn(format!("etcd-{member}"), summary, hint));
     }
     let me = &facts.me;
     if let Some(reason) = &store.obstacle {
@@ -154,14 +146,14 @@ pub(super) fn store(facts: &Facts) -> Vec<Finding> {
         );
         let hint = "Free disk space, mount its data directory again, or check `dmesg`. Until then, sites, purges and \
             tokens cannot be changed; edges keep serving.";
-        found.push(Finding::new("store", Severity::Bad, summary, hint).at(me));
+        found.push(Finding::bad("store", summary, hint).at(me));
     } else if store.is_unavailable {
         let why = store.trouble.as_ref();
         let why = why.map_or_else(String::new, |reason| format!(": {reason}"));
         let summary = format!("{me} cannot use its store{why}");
         let hint = "Check that etcd is running and accepts writes (`etcdctl endpoint status`, `etcdctl alarm list`). \
             Until then nothing can be changed; edges keep serving.";
-        found.push(Finding::new("store", Severity::Bad, summary, hint).at(me));
+        found.push(Finding::bad("store", summary, hint).at(me));
     }
     found
 }

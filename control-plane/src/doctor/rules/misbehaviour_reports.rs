@@ -1,7 +1,7 @@
 //! Rules about nodes that sent forged content, and about unresolved or false reports of that. No I/O.
 
 use super::Finding;
-use crate::doctor::{Facts, Severity, format::list};
+use crate::doctor::{Facts, format::list};
 
 /// Number of false reports by one node that is too many to be chance.
 const FALSE_MIN: u32 = 3;
@@ -19,7 +19,7 @@ pub(super) fn quarantined(facts: &Facts) -> Vec<Finding> {
              access to its machine. `control-plane nodes readmit {node}` ends the quarantine, and `control-plane \
              nodes revoke {node}` removes the node permanently."
         );
-        let finding = Finding::new(format!("quarantine-{node}"), Severity::Warn, summary, hint);
+        let finding = Finding::warn(format!("quarantine-{node}"), summary, hint);
         finding.at(node).since(Some(one.at))
     });
     found.collect()
@@ -36,7 +36,7 @@ pub(super) fn unproven(facts: &Facts) -> Vec<Finding> {
              `control-plane nodes revoke {accused}` removes it.",
             report.reason
         );
-        let finding = Finding::new(format!("accused-{accused}"), Severity::Warn, summary, hint);
+        let finding = Finding::warn(format!("accused-{accused}"), summary, hint);
         finding.at(accused).since(Some(report.at))
     });
     found.collect()
@@ -53,7 +53,7 @@ pub(super) fn false_reports(facts: &Facts) -> Vec<Finding> {
             "{node} may get different responses from the origin, through a proxy or at another address. Or its \
              machine is compromised: in that case, remove it with `control-plane nodes revoke {node}`."
         );
-        Finding::new(format!("accuses-{node}"), Severity::Warn, summary, hint).at(node)
+        Finding::warn(format!("accuses-{node}"), summary, hint).at(node)
     });
     found.collect()
 }
@@ -66,7 +66,7 @@ mod tests {
         super::tests::{healthy, run_rule},
         *,
     };
-    use crate::nodes::misbehaviour_reports::UnprovenReport;
+    use crate::{doctor::Severity, nodes::misbehaviour_reports::UnprovenReport};
 
     #[test]
     fn a_quarantine_is_reported_with_its_reason_and_how_to_end_it() {

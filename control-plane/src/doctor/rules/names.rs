@@ -19,16 +19,13 @@ pub(super) fn zone(facts: &Facts) -> Vec<Finding> {
         } else {
             Severity::Warn
         };
-        Finding {
-            href: "#/dns".to_owned(),
-            ..Finding::new(&problem.id, kind, problem.summary.clone(), &problem.hint)
-        }
+        Finding::new(&problem.id, kind, &problem.summary, &problem.hint).on_page("#/dns")
     });
     let hint = "Fix the command, or the DNS service that it updates. Until then, visitors may be sent to dead edges.";
     let of_command = facts
         .dns_command_error
         .clone()
-        .map(|error| Finding::new("zone-command", Severity::Bad, error, hint));
+        .map(|error| Finding::bad("zone-command", error, hint));
     of_zone.chain(of_command).collect()
 }
 
@@ -64,10 +61,7 @@ pub(super) fn steering(facts: &Facts) -> Vec<Finding> {
     );
     let hint = "Steer by DNS instead: see `control-plane dns`. Or set the edge's `advertise.http` to a name with {host} in \
         it, such as http://{host}.fra.example.net, and point *.fra.example.net to the edge.";
-    vec![Finding {
-        href: "#/edges".to_owned(),
-        ..Finding::new("steering", Severity::Bad, summary, hint)
-    }]
+    vec![Finding::bad("steering", summary, hint).on_page("#/edges")]
 }
 
 #[cfg(test)]

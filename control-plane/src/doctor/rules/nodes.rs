@@ -32,10 +32,7 @@ const MOVED_HINT: &str = "If the control plane has a new address, run `control-p
 
 /// Returns the nodes with wrong clocks, each with the seconds by which it is ahead of this control plane.
 fn clocks_off(facts: &Facts) -> BTreeMap<&NodeId, i64> {
-    clock_offsets(
-        facts.nodes.iter().map(|node| &node.status),
-        &facts.clocks_off,
-    )
+    clock_offsets(facts.statuses(), &facts.clocks_off)
 }
 
 pub(super) fn clocks(facts: &Facts) -> Vec<Finding> {
@@ -54,7 +51,7 @@ pub(super) fn clocks(facts: &Facts) -> Vec<Finding> {
         let me = &facts.me;
         let nodes = list(off.keys(), NODES_SHOWN_MAX);
         let summary = format!("the clock of {me} is {by} {direction} those of {nodes}");
-        return vec![Finding::new("clock", Severity::Bad, summary, hint).at(me)];
+        return vec![Finding::bad("clock", summary, hint).at(me)];
     }
     let finding = |(node, ahead_s): (&NodeId, i64)| {
         let by = span(ahead_s.unsigned_abs());
@@ -63,7 +60,7 @@ pub(super) fn clocks(facts: &Facts) -> Vec<Finding> {
             "the clock of {node} is {by} {direction} that of {}",
             facts.me
         );
-        Finding::new(format!("clock-{node}"), Severity::Bad, summary, hint).at(node)
+        Finding::bad(format!("clock-{node}"), summary, hint).at(node)
     };
     off.into_iter().map(finding).collect()
 }
@@ -79,7 +76,7 @@ pub(super) fn same_ids(facts: &Facts) -> Vec<Finding> {
              `control-plane secret rotate` locks out all but the first.",
             list(&same.addresses, NODES_SHOWN_MAX)
         );
-        Finding::new(format!("id-{node}"), Severity::Bad, summary, hint).at(node)
+        Finding::bad(format!("id-{node}"), summary, hint).at(node)
     });
     found.collect()
 }
@@ -100,7 +97,7 @@ pub(super) fn unresponsive(facts: &Facts) -> Vec<Finding> {
         let id = &node.status.id;
         if matches!(node.health, Health::Reported(_)) {
             let summary = format!("{id} is running, but does not contact this control plane");
-            return Finding::new(format!("silent-{id}"), Severity::Bad, summary, MOVED_HINT).at(id);
+            return Finding::bad(format!("silent-{id}"), summary, MOVED_HINT).at(id);
         }
         let kind = match node.status.role {
             Role::Edge => Severity::Bad,
@@ -129,7 +126,7 @@ pub(super) fn stopped(facts: &Facts) -> Vec<Finding> {
             "If it should have restarted, its log or `edge-node check` gives the reason. If it was removed, run \
              `control-plane nodes forget {id}`; otherwise this warning ends after a day."
         );
-        Finding::new(format!("stopped-{id}"), Severity::Warn, summary, hint)
+        Finding::warn(format!("stopped-{id}"), summary, hint)
             .at(id)
             .since(Some(*at_ms))
     };
@@ -143,7 +140,7 @@ pub(super) fn without_gossip(facts: &Facts) -> Vec<Finding> {
         let hint = "Open its gossip port (UDP) in both directions, and check its `cluster.seeds` and \
             `advertise.gossip`. Until then, it gets sites and purges, but no steered visitors, peers, certificates or \
             revocations, and the cluster secret cannot be rotated.";
-        Finding::new(format!("gossip-{id}"), Severity::Bad, summary, hint).at(id)
+        Finding::bad(format!("gossip-{id}"), summary, hint).at(id)
     };
     let edges = facts.without_gossip.iter();
     let late = edges.filter(|(_, started_at)| facts.now_ms.abs_diff(**started_at) > GOSSIP_MS_MAX);
@@ -157,7 +154,7 @@ pub(super) fn other_stores(facts: &Facts) -> Vec<Finding> {
         let hint = "Edges follow only one, so purges and changes through the other may have no effect. If a control \
             plane was replaced, run `systemctl disable --now control-plane` on its machine. Several control planes \
             need the same `store`.";
-        Finding::new(format!("store-{id}"), Severity::Bad, summary, hint).at(id)
+        Finding::bad(format!("store-{id}"), summary, hint).at(id)
     };
     facts.other_stores.iter().map(finding).collect()
 }
@@ -166,7 +163,7 @@ pub(super) fn other_stores(facts: &Facts) -> Vec<Finding> {
 pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
     let edges: Vec<_> = facts.edges_with_lost_state().collect();
     // Until an edge has fetched this store's sites, it is unknown whether the store lacks anything.
-    let mut nodes = facts.nodes.iter().map(|node| &node.status);
+    let mut nodes = facts.statuses();
     let me = nodes.find(|node| node.id.as_str() == facts.me && node.sites_version > 0);
     let is_behind = |version| me.is_some_and(|me| me.sites_version != version);
     let behind = edges.iter().filter(|edge| is_behind(edge.sites_version));
@@ -177,7 +174,7 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
             return Vec::new();
         }
         let summary = format!("the content of the new store has not reached {behind}");
-        return vec![Finding::new("moved", Severity::Bad, summary, MOVED_HINT)];
+        return vec![Finding::bad("moved", summary, MOVED_HINT)];
     }
     let edges: Vec<_> = edges.iter().map(|edge| &edge.id).collect();
     if edges.is_empty() {
@@ -195,7 +192,7 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
     let summary = format!(
         "the store {state}, and lacks sites, certificates or revocations that are on {edges}"
     );
-    vec![Finding::new("lost-store", Severity::Bad, summary, hint)]
+    vec![Finding::bad("lost-store", summary, hint)]
 }
 
 /// Finds edges that are alive in gossip, but do not respond at their peer address.
@@ -223,7 +220,7 @@ pub(super) fn unreachable(facts: &Facts) -> Vec<Finding> {
             ),
             _ => return None,
         };
-        Some(Finding::new(format!("peer-{id}"), Severity::Bad, summary, hint).at(id))
+        Some(Finding::bad(format!("peer-{id}"), summary, hint).at(id))
     });
     found.collect()
 }
@@ -249,7 +246,7 @@ pub(super) fn not_reporting(facts: &Facts) -> Vec<Finding> {
     let summary = format!("{edges} cannot reach the API of {} at {at}", facts.me);
     let hint = "Open this port (TCP) to all edges, or correct the control plane's `advertise.http`. Until then, \
         `usage` lacks their traffic, and they may get changes late.";
-    vec![Finding::new("unheard", Severity::Bad, summary, hint).at(&facts.me)]
+    vec![Finding::bad("unheard", summary, hint).at(&facts.me)]
 }
 
 /// Reports a cluster that has sites, but no edge to serve them.
@@ -273,10 +270,7 @@ pub(super) fn no_serving_edge(facts: &Facts) -> Vec<Finding> {
             "`control-plane nodes resume NAME` puts one back into rotation.",
         )
     };
-    vec![Finding {
-        href: "#/edges".to_owned(),
-        ..Finding::new("edges", Severity::Bad, summary.to_owned(), hint)
-    }]
+    vec![Finding::bad("edges", summary, hint).on_page("#/edges")]
 }
 
 /// Reports that edges are waiting for the first site.
@@ -288,12 +282,9 @@ pub(super) fn no_site(facts: &Facts) -> Vec<Finding> {
     if !waits || !facts.sites.is_empty() {
         return Vec::new();
     }
-    let summary = "there is no site yet, so edges have nothing to serve".to_owned();
+    let summary = "there is no site yet, so edges have nothing to serve";
     let hint = "Create one in the control room, or write it in a file and run `control-plane sites apply -f FILE`.";
-    vec![Finding {
-        href: "#/sites".to_owned(),
-        ..Finding::new("sites", Severity::Warn, summary, hint)
-    }]
+    vec![Finding::warn("sites", summary, hint).on_page("#/sites")]
 }
 
 /// Finds edges that take too long to become ready, although there are sites.
@@ -308,7 +299,7 @@ pub(super) fn not_ready(facts: &Facts) -> Vec<Finding> {
         let is_late = facts.now_ms.saturating_sub(node.started_at) > STARTING_MS_MAX;
         let summary = format!("{id} is not ready: {}", why.trim_end());
         let hint = "Its log shows what it is waiting for.";
-        let finding = Finding::new(format!("ready-{id}"), Severity::Bad, summary, hint).at(id);
+        let finding = Finding::bad(format!("ready-{id}"), summary, hint).at(id);
         (is_starting && is_late).then(|| finding.since(Some(node.started_at)))
     });
     found.collect()
@@ -337,10 +328,7 @@ pub(super) fn versions(facts: &Facts) -> Vec<Finding> {
     let earlier = list(earlier, NODES_SHOWN_MAX);
     let summary = format!("versions older than {newest} are running on {earlier}");
     let hint = "Upgrade these nodes too. During a rolling upgrade, this is expected.";
-    vec![Finding {
-        href: "#/edges".to_owned(),
-        ..Finding::new("versions", Severity::Warn, summary, hint)
-    }]
+    vec![Finding::warn("versions", summary, hint).on_page("#/edges")]
 }
 
 /// Parses the version number in `0.1.0 (1a2b3c4d5e 2026-12-24)`. Builds with the same number count as equal.

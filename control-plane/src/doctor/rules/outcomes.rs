@@ -45,7 +45,7 @@ pub(super) fn errors(facts: &Facts) -> Vec<Finding> {
         let summary = format!("{percent}% of the requests for {name} get {response}");
         let hint = "Check the origin and its log. If an edge generates the errors, their `Cache-Status` has the cause.";
         let hint = format!("{hint}{}", change_before(facts, name, facts.now_ms, facts.now_ms).unwrap_or_default());
-        let finding = Finding::new(format!("errors-{name}"), Severity::Bad, summary, hint);
+        let finding = Finding::bad(format!("errors-{name}"), summary, hint);
         Some(finding.of_site(name))
     });
     found.collect()
@@ -120,9 +120,7 @@ fn regression(facts: &Facts, reports: &[(&NodeId, &Regression)]) -> Option<Findi
     let is_since_success = |version: &SiteVersion| {
         (worked_ms.saturating_sub(MARGIN_MS)..=since_ms + MARGIN_MS).contains(&version.at_ms)
     };
-    let mut problems = facts
-        .health_reports()
-        .flat_map(|(_, health)| &health.origins);
+    let mut problems = facts.origin_problems();
     let evidence = Evidence {
         change: change.as_ref().map(|_| {
             if versions(facts, site).iter().any(is_since_success) {

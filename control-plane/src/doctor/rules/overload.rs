@@ -62,7 +62,7 @@ pub(super) fn undeclared_workers(facts: &Facts) -> Vec<Finding> {
              `pm.max_children`. Its response times suggest at least `origin_workers = {}`.",
             workers.max(SUGGESTED_WORKERS_MIN)
         );
-        Finding::new(format!("workers-{site}"), Severity::Warn, summary, hint).of_site(site)
+        Finding::warn(format!("workers-{site}"), summary, hint).of_site(site)
     };
     BTreeMap::from_iter(estimates)
         .into_iter()

@@ -22,12 +22,12 @@ pub(super) fn absent_settings(facts: &Facts) -> Vec<Finding> {
         let summary = format!("edges still serve {names}, although the configuration file had no [[site]] at a start");
         let hint = "Put the sites back into the file, and reload the control plane. Or keep them with \
             `control-plane sites apply`, or end them with `control-plane sites delete`.";
-        Finding::new("kept-sites", Severity::Warn, summary, hint)
+        Finding::warn("kept-sites", summary, hint)
     });
     let private = facts.is_private_kept.then(|| {
         let summary = "origins.allow_private is missing from the configuration, so sites keep their private origins";
         let hint = "Put it back, or set it to false to cut them off. Then reload the control plane.";
-        Finding::new("kept-origins", Severity::Warn, summary.to_owned(), hint)
+        Finding::warn("kept-origins", summary, hint)
     });
     let outdated = (!facts.outdated_in_file.is_empty()).then(|| {
         let names = list(&facts.outdated_in_file, SHOWN_MAX);
@@ -35,13 +35,13 @@ pub(super) fn absent_settings(facts: &Facts) -> Vec<Finding> {
         let hint = "Copy the settings from `control-plane sites show NAME`, writing `[[site.access]]` for `[[access]]` and \
             so on, or remove the site if it was deleted. Then reload. \
             Any edit of the site in the file applies its whole definition again.";
-        Finding::new("outdated-file", Severity::Warn, summary, hint)
+        Finding::warn("outdated-file", summary, hint)
     });
     let adopted = (!facts.adopted_in_file.is_empty()).then(|| {
         let names = list(&facts.adopted_in_file, SHOWN_MAX);
         let summary = format!("the configuration file still defines {names}, which is ignored since `sites adopt`");
         let hint = "Remove the [[site]] from the file, and reload the control plane. Edges keep serving the site.";
-        Finding::new("adopted-sites", Severity::Warn, summary, hint)
+        Finding::warn("adopted-sites", summary, hint)
     });
     [orphans, outdated, adopted, private]
         .into_iter()
@@ -67,7 +67,7 @@ pub(super) fn older_nodes(facts: &Facts) -> Vec<Finding> {
         let hint = format!(
             "Its release does not support {key}, which {first} uses. Upgrade this node, or {or} it."
         );
-        Some(Finding::new(format!("older-{node}"), Severity::Bad, summary, hint).at(node))
+        Some(Finding::bad(format!("older-{node}"), summary, hint).at(node))
     };
     facts.lacking_site_keys.iter().filter_map(finding).collect()
 }
@@ -79,10 +79,7 @@ pub(super) fn switches(facts: &Facts) -> Vec<Finding> {
         let name = &site.name;
         let mut add = |command: &str, summary: String| {
             let hint = format!("`control-plane sites {command} {name} --off` ends it.");
-            found.push(
-                Finding::new(format!("{command}-{name}"), Severity::Warn, summary, hint)
-                    .of_site(name),
-            );
+            found.push(Finding::warn(format!("{command}-{name}"), summary, hint).of_site(name));
         };
         if site.maintenance.is_some() {
             add(
@@ -220,7 +217,7 @@ pub(super) fn earlier_root(facts: &Facts) -> Vec<Finding> {
          backup. `control-plane certificates renew {}` changes the first one now.",
         first.id
     );
-    vec![Finding::new("root", Severity::Warn, summary, hint)]
+    vec![Finding::warn("root", summary, hint)]
 }
 
 /// Finds certificates that sites need and that are missing, or expire without a renewal.
@@ -240,7 +237,7 @@ pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
              FILE`."
         );
         let id = format!("uncovered-{site}");
-        Finding::new(id, Severity::Bad, summary, hint).of_site(site)
+        Finding::bad(id, summary, hint).of_site(site)
     });
     let mut missing: BTreeMap<&str, Vec<&NodeId>> = BTreeMap::new();
     for (node, health) in facts.health_reports() {
@@ -256,11 +253,7 @@ pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
         let hint = format!(
             "Sites refer to it. Upload it with `control-plane certificates put {name} --cert FILE --key FILE`."
         );
-        let finding = Finding::new(format!("missing-{name}"), Severity::Bad, summary, hint);
-        Finding {
-            href: "#/certificates".to_owned(),
-            ..finding
-        }
+        Finding::bad(format!("missing-{name}"), summary, hint).on_page("#/certificates")
     });
     statuses.chain(uncovered).chain(missing).collect()
 }
@@ -310,10 +303,7 @@ fn certificate(status: &CertificateStatus, now_ms: u64) -> Option<Finding> {
         [site] => format!("{}?at=certificates", site_page(site)),
         _ => "#/certificates".to_owned(),
     };
-    Some(Finding {
-        href,
-        ..finding.since(status.failed_at)
-    })
+    Some(finding.on_page(href).since(status.failed_at))
 }
 
 #[cfg(test)]

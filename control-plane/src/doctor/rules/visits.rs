@@ -27,7 +27,7 @@ pub(super) fn unresolved(facts: &Facts) -> Vec<Finding> {
             let fix = records_hint(facts, &site.name);
             let hint = format!("{fix}, or remove the host from the site.");
             let summary = format!("{host} has no address");
-            Finding::new(format!("dns-{host}"), Severity::Warn, summary, hint).of_site(&site.name)
+            Finding::warn(format!("dns-{host}"), summary, hint).of_site(&site.name)
         }));
     }
     found
@@ -99,7 +99,7 @@ pub(super) fn failed_visits(facts: &Facts) -> Vec<Finding> {
         let server = edge_of(first).map_or("the server", NodeId::as_str);
         let summary = format!("{server} at {address}, port {ports}, {symptom} for {hosts}");
         let id = format!("visit-{address}-{label}");
-        let finding = Finding::new(id, Severity::Bad, summary, hint);
+        let finding = Finding::bad(id, summary, hint);
         found.push(match edge_of(first) {
             Some(edge) => finding.at(edge),
             None => finding.of_site(&first.site.name),
