@@ -164,6 +164,15 @@ impl Certificates {
         .await
     }
 
+    /// Commits changes to other items than certificates, under a new version of the set, so that edges fetch it.
+    pub(crate) async fn change_items(
+        &self,
+        changes: Vec<Change>,
+        term: Option<&Condition>,
+    ) -> Result<u64, CertificatesError> {
+        self.change(Vec::new(), "", None, changes, term).await
+    }
+
     /// Like [`Certificates::change`], with the original `times` of recovered certificates and deletions.
     async fn change_at(
         &self,
@@ -193,10 +202,7 @@ impl Certificates {
                 &mut changes,
                 &self.journal_entries(&before, &replacements, by),
             );
-            let unchanged = Condition::at(SET_KEY, before.revision());
-            let conditions = [Some(unchanged), term.cloned()];
-            let conditions = conditions.into_iter().flatten().collect();
-            match self.store.commit(conditions, changes).await? {
+            match self.store.commit(before.conditions(term), changes).await? {
                 CommitOutcome::At(_) => {
                     for (id, certificate) in &replacements {
                         let until_s = certificate.as_ref().map(Certificate::not_after_s);
@@ -236,8 +242,7 @@ impl Certificates {
             at_ms: self.clock.unix_ms(),
             by: by.to_owned(),
         };
-        let put = vec![Change::put(renewal_key(id), json(&wanted))];
-        self.store.commit(Vec::new(), put).await?;
+        self.store.put(&renewal_key(id), json(&wanted)).await?;
         info!(id, by, "immediate certificate renewal requested");
         // The request is stored even if the watch does not report it in time. It may also be fulfilled immediately.
         wait_until(self.subscribe(), |now| {

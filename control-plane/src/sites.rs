@@ -34,7 +34,7 @@ use std::sync::{Arc, Mutex};
 use crypto::secret::ClusterSecret;
 use futures_util::future::join_all;
 use membership::node::NodeId;
-use runtime::{clock::Clock, sync::locked, task::spawn_blocking};
+use runtime::{clock::Clock, sync::locked};
 use site::{BadSite, Site, private_origins::PrivateOrigins, switches::Switches};
 use tokio::{
     sync::{Semaphore, watch},
@@ -54,7 +54,7 @@ use self::{
 use crate::{
     journal::Entry,
     store::{
-        Change, Item, Store, StoreError,
+        Change, Item, Store, StoreError, blocking,
         mirror::{self, Mirror, wait_until},
         update,
     },
@@ -255,11 +255,7 @@ impl Sites {
         members: Members,
     ) -> Result<Vec<SiteChangeResponse>, ChangeError> {
         let edits = self.prepare_edits(edits).await?;
-        let _lock = self
-            .change_lock
-            .acquire()
-            .await
-            .map_err(|_| ChangeError::Busy)?;
+        let _lock = self.change_lock.acquire().await;
         update(ChangeError::Busy, || async {
             let before = self.snapshot();
             let (planned, results) = self.plan_changes(&before, &edits, &members).await?;
@@ -371,10 +367,8 @@ impl Sites {
             Ok((edit, expected))
         };
         // Validating thousands of redirects would block a runtime thread for too long.
-        let preparing = spawn_blocking(move || edits.into_iter().map(prepare).collect());
-        let prepared: Result<_, SiteRejection> = preparing
-            .await
-            .map_err(|error| StoreError::Failed(error.to_string()))?;
+        let prepared: Result<_, SiteRejection> =
+            blocking(move || edits.into_iter().map(prepare).collect()).await?;
         Ok(prepared?)
     }
 
@@ -389,7 +383,7 @@ impl Sites {
         let edits = edits.clone();
         let now_ms = self.clock.unix_ms();
         // With thousands of sites, this would block a runtime thread for too long.
-        let planning = spawn_blocking(move || {
+        let planning = blocking(move || {
             let planned = plan(&before, &edits, &context, now_ms)?;
             let result = |(edit, _): &ConditionalEdit| SiteChangeResponse {
                 version: planned.after.record(&edit.name).map_or_else(
@@ -408,20 +402,13 @@ impl Sites {
             let results = edits.iter().map(result).collect();
             Ok((planned, results))
         });
-        let outcome: Result<_, SiteRejection> = planning
-            .await
-            .map_err(|error| StoreError::Failed(error.to_string()))?;
-        Ok(outcome?)
+        planning.await?
     }
 
     /// Re-encrypts the secrets of all sites with the current cluster secret. Returns a version of the site set; in that
     /// version and all later ones, every site uses the current secret.
     pub(crate) async fn reseal(&self) -> Result<u64, OpenError> {
-        let _lock = self
-            .change_lock
-            .acquire()
-            .await
-            .map_err(|_| OpenError::Busy)?;
+        let _lock = self.change_lock.acquire().await;
         seed::reseal(&self.store, &self.secret, &self.private, &self.clock).await
     }
 
@@ -465,8 +452,7 @@ impl Sites {
         let items = load_history(&self.store, name).await?;
         let name = name.to_owned();
         // Use a blocking thread, because a site's history can be several megabytes.
-        let reading = spawn_blocking(move || journal_entries::history(&name, &items)).await;
-        Ok(reading.map_err(|error| StoreError::Failed(error.to_string()))?)
+        Ok(blocking(move || journal_entries::history(&name, &items)).await?)
     }
 
     /// Returns the history of a site, or `None` if the site never existed.

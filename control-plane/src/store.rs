@@ -25,7 +25,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use runtime::net::Net;
+use runtime::{net::Net, task::spawn_blocking};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -420,6 +420,13 @@ impl Store {
         })
     }
 
+    /// Writes one value, without conditions.
+    pub(crate) async fn put(&self, key: &str, value: Bytes) -> Result<(), StoreError> {
+        self.commit(Vec::new(), vec![Change::put(key, value)])
+            .await?;
+        Ok(())
+    }
+
     /// Watches the commits after revision `from` that change keys under `prefix`.
     ///
     /// # Errors
@@ -450,6 +457,14 @@ where
         }
     }
     Err(busy)
+}
+
+/// Runs a slow step of a change on a blocking thread. A failed task counts as a failure of the store.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, StoreError> {
+    let done = spawn_blocking(work).await;
+    done.map_err(|error| StoreError::Failed(error.to_string()))
 }
 
 /// Returns a key's family, including the slash. The store indexes recent changes by family.

@@ -198,9 +198,7 @@ async fn import_secret(
     app.trust.reseal_tunnels(&app.config.secret).await;
     app.certificates.reseal_now().await;
     // Edges fetch again what they could not decrypt.
-    app.certificates
-        .change(Vec::new(), &caller.name, None, Vec::new(), None)
-        .await?;
+    app.certificates.change_items(Vec::new(), None).await?;
     if in_use {
         app.edges.links.forget_refusals();
     }
@@ -275,15 +273,12 @@ fn newest_copy_ms(app: &App) -> u64 {
 
 /// Gives the sites and the certificates new versions, so that edges pull them and learn the store's identity.
 pub(super) async fn renew_versions(app: &App) -> Result<(), ApiError> {
-    let by = app.config.id.as_str();
     app.sites
         .recover(&Arc::default())
         .await
         .map_err(ApiError::conflict)?;
-    let renewing = app
-        .certificates
-        .change(Vec::new(), by, None, Vec::new(), None);
-    Ok(renewing.await.map(drop)?)
+    app.certificates.change_items(Vec::new(), None).await?;
+    Ok(())
 }
 
 /// Fails while edges keep state that the store has lost. The `effect` of the request then would be wrong.

@@ -69,9 +69,7 @@ impl Certificates {
             Some(zone) => Change::put(ZONE_KEY, json(&zone)),
             None => Change::delete(ZONE_KEY),
         };
-        self.change(Vec::new(), "", None, vec![change], None)
-            .await
-            .map(drop)
+        self.change_items(vec![change], None).await.map(drop)
     }
 }
 
@@ -120,7 +118,7 @@ impl ClusterChallenges {
     async fn store(&self, change: Change) -> Result<u64, String> {
         let stored = self
             .certificates
-            .change(Vec::new(), "", None, vec![change], Some(&self.term));
+            .change_items(vec![change], Some(&self.term));
         stored
             .await
             .map_err(|error| format!("cannot store the challenge: {error}"))

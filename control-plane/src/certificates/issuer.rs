@@ -20,7 +20,7 @@ use certificate::{
 };
 use crypto::sealed;
 use membership::node::NodeId;
-use runtime::{clock::Clock, net::Net, sync::publish, task::spawn_blocking};
+use runtime::{clock::Clock, net::Net, sync::publish};
 use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 use wire::CertificateKind;
@@ -41,7 +41,7 @@ use super::{
 use crate::{
     nodes::{dns::Dns, topology::Topology},
     sites::snapshot::Snapshot as Sites,
-    store::{Change, CommitOutcome, Condition, StoreError, json},
+    store::{Change, CommitOutcome, Condition, blocking, json},
 };
 
 /// Number of internal CA certificates per commit.
@@ -238,9 +238,7 @@ impl Issuer {
             thumbprint: key.thumbprint().to_owned(),
         };
         let with = vec![Change::put(ACCOUNT_KEY, json(&account))];
-        certificates
-            .change(Vec::new(), BY_ORDER, None, with, Some(term))
-            .await?;
+        certificates.change_items(with, Some(term)).await?;
         info!("ACME account key created");
         Ok(key)
     }
@@ -252,10 +250,11 @@ impl Issuer {
         hosts: watch::Receiver<Arc<BTreeSet<String>>>,
         mut key: watch::Receiver<Option<AccountKey>>,
     ) {
-        let key = match key.wait_for(Option::is_some).await {
-            Ok(key) => key.clone(),
-            Err(_) => None,
-        };
+        let key = key
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|key| key.clone());
         let Some(key) = key else {
             return std::future::pending().await;
         };
@@ -389,8 +388,7 @@ impl Issuer {
                 });
                 made.collect::<Vec<Replacement>>()
             };
-            let made = spawn_blocking(making).await;
-            let made = made.map_err(|error| StoreError::Failed(error.to_string()))?;
+            let made = blocking(making).await?;
             if made.is_empty() {
                 return Err(CertificatesError::Unknown("internal".to_owned()));
             }
@@ -417,9 +415,7 @@ impl Issuer {
             key: sealed::seal(&certificates.secret, CA_KEY, new.key().as_bytes()),
         };
         let with = vec![Change::put(CA_KEY, json(&own))];
-        certificates
-            .change(Vec::new(), BY_INTERNAL_CA, None, with, Some(term))
-            .await?;
+        certificates.change_items(with, Some(term)).await?;
         info!("internal CA created; `control-plane certificates root` prints its root certificate");
         Ok(new)
     }

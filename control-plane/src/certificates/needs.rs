@@ -180,8 +180,7 @@ impl NeededCertificates {
 fn own_names(site: &Site, context: &CertificateContext, is_only: bool) -> Vec<String> {
     let mut names = Vec::new();
     for url in &context.advertised {
-        let authority = url.split_once("://").map_or(&**url, |(_, rest)| rest);
-        let authority = authority.split('/').next().unwrap_or_default();
+        let authority = settings::host::authority(url);
         let name = match authority.rsplit_once(':') {
             Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
             _ => authority,
@@ -247,10 +246,14 @@ fn server_certificate_warnings(
         Some(AUTO | INTERNAL) => {
             let wanted = NeededCertificates::of(std::iter::once(site), context);
             let impossible = wanted.impossible.iter();
-            let open = impossible.filter(|(id, _)| !is_covered(host_of(id), snapshot));
+            let open =
+                impossible.filter(|(id, _)| !is_covered(CertificateKind::id(id).name(), snapshot));
             let warnings = open.map(|(id, (_, reason))| {
                 let (reason, hint) = reason.describe();
-                format!("no certificate for {}: {reason}; {hint}", host_of(id))
+                format!(
+                    "no certificate for {}: {reason}; {hint}",
+                    CertificateKind::id(id).name()
+                )
             });
             return warnings.collect();
         }
@@ -267,13 +270,6 @@ fn server_certificate_warnings(
             "the certificate {name:?} does not cover {}",
             open.join(", ")
         )]
-    }
-}
-
-fn host_of(id: &str) -> &str {
-    match CertificateKind::id(id) {
-        CertificateKind::Auto(host) | CertificateKind::Internal(host) => host,
-        CertificateKind::Uploaded(name) => name,
     }
 }
 

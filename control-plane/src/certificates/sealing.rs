@@ -6,8 +6,7 @@ use tracing::{info, warn};
 use super::{
     Certificates, CertificatesError,
     snapshot::{
-        ACCOUNT_KEY, Account, CA_KEY, InternalCa, SET_KEY, Snapshot, StoredCertificate,
-        certificate_key,
+        ACCOUNT_KEY, Account, CA_KEY, InternalCa, Snapshot, StoredCertificate, certificate_key,
     },
     unreadable,
 };
@@ -26,9 +25,7 @@ impl Certificates {
         for batch in changes.chunks(RESEAL_BATCH_SIZE) {
             // Keep the version of the certificate set: edges already have these private keys, and need not fetch them
             // again.
-            let unchanged = Condition::at(SET_KEY, snapshot.revision());
-            let conditions = [Some(unchanged), term.cloned()];
-            let conditions = conditions.into_iter().flatten().collect();
+            let conditions = snapshot.conditions(term);
             if self.store.commit(conditions, batch.to_vec()).await? == CommitOutcome::Conflict {
                 return Err(CertificatesError::Busy);
             }

@@ -10,7 +10,7 @@ use wire::{
     Zone,
 };
 
-use crate::store::Change;
+use crate::store::{Change, Condition};
 
 pub(super) const KEY_PREFIX: &str = "certificates/";
 /// Store key of the certificate set's version.
@@ -167,6 +167,13 @@ impl Snapshot {
 
     pub(super) fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns the conditions of a commit: the set is still at this snapshot, and the issuer's `term` has not ended.
+    pub(super) fn conditions(&self, term: Option<&Condition>) -> Vec<Condition> {
+        let mut conditions = vec![Condition::at(SET_KEY, self.revision)];
+        conditions.extend(term.cloned());
+        conditions
     }
 
     /// Returns the number of certificates.

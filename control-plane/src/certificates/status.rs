@@ -93,6 +93,10 @@ impl View<'_> {
             from_s: stored.not_before_s,
             until_s: stored.not_after_s,
         };
+        let due_s = |window, host| match self.snapshot.renewal(id) {
+            Some(_) => self.now_s,
+            None => validity.renews_at(window, host),
+        };
         let is_wanted = !sites.is_empty();
         let mut status = CertificateStatus {
             version: stored.version,
@@ -114,18 +118,10 @@ impl View<'_> {
             CertificateKind::Auto(host) if is_wanted => {
                 let record = self.snapshot.order(host);
                 let window = record.and_then(|record| record.window);
-                let due_s = match self.snapshot.renewal(id) {
-                    Some(_) => self.now_s,
-                    None => validity.renews_at(window, host),
-                };
-                self.add_order(&mut status, record.map(AsRef::as_ref), due_s);
+                self.add_order(&mut status, record.map(AsRef::as_ref), due_s(window, host));
             }
             CertificateKind::Internal(host) if is_wanted => {
-                let due_s = match self.snapshot.renewal(id) {
-                    Some(_) => self.now_s,
-                    None => validity.renews_at(None, host),
-                };
-                status.renews_at = Some(due_s.max(self.now_s) * 1000);
+                status.renews_at = Some(due_s(None, host).max(self.now_s) * 1000);
             }
             CertificateKind::Uploaded(name) if state != CertificateState::Valid => {
                 status.advice = Some(format!(

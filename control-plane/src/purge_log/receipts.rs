@@ -190,8 +190,7 @@ impl Receipts {
             }
         }
         let newcomers = state.edges.newcomers();
-        let newcomers = newcomers.map(|(id, join)| (id.clone(), join.clone()));
-        let newcomers: Vec<_> = newcomers.collect();
+
         drop(state);
         self.notify();
         newcomers
@@ -211,11 +210,7 @@ impl Receipts {
 
     /// Returns the edges that have joined and keep sending requests, but that gossip does not show as serving.
     pub(crate) fn joined_edges(&self) -> Vec<(NodeId, Join)> {
-        let state = self.state();
-        let joined = state.edges.newcomers();
-        joined
-            .map(|(id, join)| (id.clone(), join.clone()))
-            .collect()
+        self.state().edges.newcomers()
     }
 
     /// Waits until an edge has joined.

@@ -6,6 +6,7 @@ use axum::http::Uri;
 use crypto::secret::ClusterSecret;
 use membership::node::NodeId;
 use replica::fingerprint;
+use settings::host::strip_brackets;
 use site::{
     BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins,
     switches::Switches,
@@ -498,8 +499,7 @@ fn host_and_port(base: &str) -> Option<(String, u16)> {
 
 /// Normalizes a host: converts IPv4-mapped IPv6 addresses to IPv4, and strips the trailing dot from names.
 fn normalize_host(host: &str) -> String {
-    let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-    match bare.unwrap_or(host).parse::<IpAddr>() {
+    match strip_brackets(host).parse::<IpAddr>() {
         Ok(address) => address.to_canonical().to_string(),
         Err(_) => host.strip_suffix('.').unwrap_or(host).to_owned(),
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::{
     change::PlannedChange,
-    snapshot::{Record, SetRecord, Snapshot},
+    snapshot::{Record, Records, SetRecord, Snapshot},
     stored::{SET_KEY, changes_of_all},
 };
 use crate::{
@@ -45,10 +45,10 @@ pub(super) async fn write(
     entries: &[Entry],
 ) -> Result<bool, StoreError> {
     let conditions = unchanged_since(before.revision);
-    let updates: Vec<_> = planned.changed.iter().collect();
+    let updates = &planned.changed;
     // A change adds only one version to a history, so when several sites change, pruning one from each is enough.
     let prune_max = if updates.len() == 1 { usize::MAX } else { 1 };
-    let mut changes = changes_of_all(store, &updates, prune_max).await?.concat();
+    let mut changes = changes_of_all(store, updates, prune_max).await?;
     let gap = store
         .gap_record(Document::Sites, before.version(), planned.head.version)
         .await?;
@@ -88,17 +88,13 @@ pub(super) async fn complete_pending(store: &Store) -> Result<(), StoreError> {
     let head: SetRecord = parse(&pending, |value| Ok(serde_json::from_slice(value)?))?;
     let prefix = format!("{STAGED_PREFIX}{}/", head.hash);
     let (staged, _) = store.list_all(STAGED_PREFIX).await?;
-    let mut records: Vec<(String, Arc<Record>)> = Vec::new();
+    let mut records = Records::new();
     for item in &staged {
         if let Some(name) = item.key.strip_prefix(&prefix) {
-            records.push((name.to_owned(), Arc::new(parse(item, Record::from_value)?)));
+            records.insert(name.to_owned(), Arc::new(parse(item, Record::from_value)?));
         }
     }
-    let updates: Vec<_> = records
-        .iter()
-        .map(|(name, record)| (name, record))
-        .collect();
-    let mut changes = changes_of_all(store, &updates, 1).await?.concat();
+    let mut changes = changes_of_all(store, &records, 1).await?;
     // This also deletes what abandoned changes have staged.
     changes.extend(staged.into_iter().map(|item| Change::delete(item.key)));
     // A conflict means that another control plane has completed the change.

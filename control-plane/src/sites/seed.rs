@@ -31,8 +31,10 @@ pub(super) async fn private_origins(parts: &SitesParts) -> Result<PrivateOrigins
     let stored = stored.and_then(|item| serde_json::from_slice(&item.value).ok());
     match (stored.unwrap_or_default(), &parts.private) {
         (stored, Some(configured)) if *configured != stored => {
-            let change = Change::put(PRIVATE_ORIGINS_KEY, json(configured));
-            parts.store.commit(Vec::new(), vec![change]).await?;
+            parts
+                .store
+                .put(PRIVATE_ORIGINS_KEY, json(configured))
+                .await?;
             Ok(configured.clone())
         }
         (stored, _) => Ok(stored),
@@ -287,9 +289,9 @@ pub(super) async fn commit_records(
         records: Arc::new(records),
     };
     let mut after = after.compile(private, Arc::default()).await?;
-    let updates: Vec<_> = updates.iter().collect();
+
     // Pruning one version from each site's history is enough, because a startup adds at most one.
-    let mut changes = changes_of_all(store, &updates, 1).await?.concat();
+    let mut changes = changes_of_all(store, &updates, 1).await?;
     changes.push(
         store
             .gap_record(Document::Sites, stored.head.version, version)

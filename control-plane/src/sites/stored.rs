@@ -175,21 +175,21 @@ pub(super) async fn has_history(store: &Store, name: &str) -> Result<bool, Store
 /// Returns, for each site, the store changes that write its new version and prune up to `prune_max` old ones.
 pub(super) async fn changes_of_all(
     store: &Store,
-    updates: &[(&String, &Arc<Record>)],
+    updates: &Records,
     prune_max: usize,
-) -> Result<Vec<Vec<Change>>, StoreError> {
-    let mut all = Vec::with_capacity(updates.len());
+) -> Result<Vec<Change>, StoreError> {
+    let updates = Vec::from_iter(updates);
+    let mut changes = Vec::new();
     for batch in updates.chunks(CONCURRENT_HISTORIES_MAX) {
         let reading = batch.iter().map(|(name, _)| load_history(store, name));
         for ((name, record), history) in batch.iter().zip(join_all(reading).await) {
-            let mut changes = changes_of(name, record);
+            changes.extend(changes_of(name, record));
             let history = history?;
             let pruned = keys_to_prune(name, &history).take(prune_max);
             changes.extend(pruned.map(Change::delete));
-            all.push(changes);
         }
     }
-    Ok(all)
+    Ok(changes)
 }
 
 /// Returns the store changes that write one version of a site.

@@ -1,14 +1,13 @@
 //! Changes of a site's switches: maintenance and development mode. They are stored beside the site's settings, so they
 //! also work for sites from a configuration file, and no new version or rollback of the site changes them.
 
-use runtime::task::spawn_blocking;
 use site::{BadSite, Site, switches::Switches};
 use tracing::info;
 
 use super::{ChangeError, Members, Sites, change::plan_switches};
 use crate::{
     journal::Entry,
-    store::{StoreError, update},
+    store::{blocking, update},
 };
 
 impl Sites {
@@ -31,15 +30,14 @@ impl Sites {
             if new == old {
                 return Ok(Some(new));
             }
-            let planning = spawn_blocking({
+            let planning = blocking({
                 let before = before.clone();
                 let name = name.to_owned();
                 let new = new.clone();
                 let context = context.clone();
                 move || plan_switches(&before, &name, new, &context, now_ms)
             });
-            let failed = |error: tokio::task::JoinError| StoreError::Failed(error.to_string());
-            let planned = planning.await.map_err(failed)??;
+            let planned = planning.await??;
             let entry = Entry {
                 site: Some(name.to_owned()),
                 ..Entry::new(now_ms, by, "switch", action(&old, &new), name)

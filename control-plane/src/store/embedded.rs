@@ -98,12 +98,10 @@ impl Embedded {
         &self,
         data_dir_error: Option<String>,
     ) -> Result<(), StoreError> {
-        self.call(|reply| {
-            Box::new(move |store: &mut StoreThread| {
-                store.flush();
-                store.check_files(data_dir_error);
-                drop(reply.send(Ok(())));
-            })
+        self.call(move |store, reply| {
+            store.flush();
+            store.check_files(data_dir_error);
+            drop(reply.send(Ok(())));
         })
         .await
     }
@@ -141,10 +139,8 @@ impl Embedded {
         conditions: Vec<Condition>,
         changes: Vec<Change>,
     ) -> Result<CommitOutcome, StoreError> {
-        self.call(|reply| {
-            Box::new(move |store: &mut StoreThread| store.commit(conditions, changes, reply))
-        })
-        .await
+        self.call(move |store, reply| store.commit(conditions, changes, reply))
+            .await
     }
 
     pub(super) async fn watch(
@@ -153,11 +149,9 @@ impl Embedded {
         from: u64,
     ) -> Result<mpsc::Receiver<WatchEvent>, StoreError> {
         let prefix = prefix.to_owned();
-        self.call(|reply| {
-            Box::new(move |store: &mut StoreThread| {
-                store.flush();
-                drop(reply.send(store.watch(prefix, from)));
-            })
+        self.call(move |store, reply| {
+            store.flush();
+            drop(reply.send(store.watch(prefix, from)));
         })
         .await
     }
@@ -167,16 +161,18 @@ impl Embedded {
         read: impl FnOnce(&Database) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, StoreError> {
         // Sending fails if the caller has stopped waiting, which is fine.
-        self.call(|reply| {
-            Box::new(move |store: &mut StoreThread| drop(reply.send(store.read(read))))
-        })
-        .await
+        self.call(move |store, reply| drop(reply.send(store.read(read))))
+            .await
     }
 
-    async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, StoreError> {
+    async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut StoreThread, Reply<T>) + Send + 'static,
+    ) -> Result<T, StoreError> {
         let gone = || StoreError::Failed("the store thread has exited".into());
         let (reply, replied) = oneshot::channel();
-        let sent = self.requests.send(request(reply)).await;
+        let request: Request = Box::new(move |store| work(store, reply));
+        let sent = self.requests.send(request).await;
         sent.map_err(|_| gone())?;
         replied.await.map_err(|_| gone())?
     }

@@ -130,10 +130,10 @@ impl Etcd {
             written: written.clone(),
         }));
         let deadline = Instant::now() + START_TIMEOUT;
-        while let Err(error) = etcd.range(Range::of_key(etcd.key(START_KEY))).await {
+        while let Err(error) = etcd.read_key(START_KEY).await {
             let error = error.with_startup_hint(is_tls);
             if error.is_permanent() || Instant::now() >= deadline {
-                return Err(failed(error));
+                return Err(error.into());
             }
             info!(%error, "waiting for etcd");
             sleep(START_RETRY).await;
@@ -149,7 +149,7 @@ impl Etcd {
         let key = format!("{}{START_KEY}", config.prefix);
         let read = gateway.read(RANGE, &Range::of_key(key.into_bytes())).await;
         let done = read.map(|_: RangeResponse| ());
-        done.map_err(|error| failed(error.with_startup_hint(config.tls.is_some())))
+        done.map_err(|error| error.with_startup_hint(config.tls.is_some()).into())
     }
 
     /// Returns the reason etcd is not accepting writes, judging by the most recent requests.
@@ -170,8 +170,7 @@ impl Etcd {
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
-        let response = self.range(Range::of_key(self.key(key))).await;
-        let items = self.items(response.map_err(failed)?.kvs)?;
+        let items = self.items(self.read_key(key).await?.kvs)?;
         Ok(items.into_iter().next())
     }
 
@@ -181,14 +180,14 @@ impl Etcd {
         limit: usize,
         after: Option<&str>,
     ) -> Result<Page, StoreError> {
-        let first = match after {
+        let mut from = match after {
             Some(after) if after >= prefix => [self.key(after), vec![0]].concat(),
             _ => self.key(prefix),
         };
         let end = messages::range_end(&self.key(prefix));
         let mut page = Page::default();
         let mut builder = PageBuilder::new(limit);
-        let mut from = first;
+
         loop {
             let range = Range {
                 range_end: end.clone(),
@@ -198,7 +197,7 @@ impl Etcd {
             };
             let response = match self.range(range).await {
                 Err(GatewayError::TooLong) if builder.halve() => continue,
-                response => response.map_err(failed)?,
+                response => response?,
             };
             if page.revision == 0 {
                 page.revision = response.header.revision;
@@ -232,9 +231,8 @@ impl Etcd {
         limit: usize,
     ) -> Result<Page, StoreError> {
         if i64::try_from(revision).is_err() {
-            let response = self.range(Range::of_key(self.key(prefix))).await;
             return Ok(Page {
-                revision: response.map_err(failed)?.header.revision,
+                revision: self.read_key(prefix).await?.header.revision,
                 ..Page::default()
             });
         }
@@ -249,7 +247,7 @@ impl Etcd {
             };
             match self.range(range).await {
                 Err(GatewayError::TooLong) if builder.halve() => {}
-                response => break response.map_err(failed)?,
+                response => break response?,
             }
         };
         let mut page = Page {
@@ -281,7 +279,7 @@ impl Etcd {
                 limit: 1,
                 ..self.by_revision(prefix)
             };
-            page.more = !self.range(newer).await.map_err(failed)?.kvs.is_empty();
+            page.more = !self.range(newer).await?.kvs.is_empty();
         }
         Ok(page)
     }
@@ -300,7 +298,7 @@ impl Etcd {
             limit: COMMIT_MAX,
             ..self.by_revision(prefix)
         };
-        self.items(self.range(range).await.map_err(failed)?.kvs)
+        self.items(self.range(range).await?.kvs)
     }
 
     /// Builds a range request for all keys under `prefix`, sorted by revision.
@@ -348,7 +346,7 @@ impl Etcd {
                 }
             })
         };
-        let committed = committed.map_err(failed)?;
+        let committed = committed?;
         if let CommitOutcome::At(revision) = committed {
             self.0.written.add(bytes);
             self.0.changed.send_modify(|last| {
@@ -406,7 +404,7 @@ impl Etcd {
             events,
         };
         // Open the first stream here, so that an error reaches the caller.
-        let stream = task.open_stream().await.map_err(failed)?;
+        let stream = task.open_stream().await?;
         runtime::spawn(task.run(stream));
         Ok(watch)
     }
@@ -435,6 +433,10 @@ impl Etcd {
             Err(GatewayError::Response(reason)) if reason.contains(COMPACTED) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    async fn read_key(&self, key: &str) -> Result<RangeResponse, GatewayError> {
+        self.range(Range::of_key(self.key(key))).await
     }
 
     async fn range(&self, range: Range) -> Result<RangeResponse, GatewayError> {
@@ -480,8 +482,10 @@ fn is_family(prefix: &str) -> bool {
     family(prefix) == prefix
 }
 
-fn failed(error: GatewayError) -> StoreError {
-    StoreError::Failed(format!("etcd: {error}"))
+impl From<GatewayError> for StoreError {
+    fn from(error: GatewayError) -> Self {
+        Self::Failed(format!("etcd: {error}"))
+    }
 }
 
 /// A page filled by several requests, because a single response could be too large.

@@ -140,12 +140,10 @@ impl Rotation {
             by: by.to_owned(),
             secrets: self.secret.key_ids(),
         };
-        let put = vec![Change::put(EXPOSED_KEY, json(&exposure))];
         self.trust_store
             .store
-            .commit(Vec::new(), put)
+            .put(EXPOSED_KEY, json(&exposure))
             .await
-            .map(drop)
     }
 
     /// Returns the last revocation, if its node knows a secret that is still accepted.
@@ -649,8 +647,9 @@ impl TrustStore {
         if self.rotation_state().applied_steps.get(me) == Some(&step) {
             return Ok(());
         }
-        let put = vec![Change::put(format!("{APPLIED_PREFIX}{me}"), json(&step))];
-        self.store.commit(Vec::new(), put).await.map(drop)
+        self.store
+            .put(&format!("{APPLIED_PREFIX}{me}"), json(&step))
+            .await
     }
 }
 

@@ -135,8 +135,9 @@ impl Edges {
     }
 
     /// Returns the edges that have joined but are not in gossip yet.
-    pub(super) fn newcomers(&self) -> impl Iterator<Item = (&NodeId, &Join)> {
-        self.newcomers.all()
+    pub(super) fn newcomers(&self) -> Vec<(NodeId, Join)> {
+        let all = self.newcomers.all();
+        all.map(|(id, join)| (id.clone(), join.clone())).collect()
     }
 
     /// Records a direct request from an edge, which shows that it may be serving. Returns whether purges wait for it.

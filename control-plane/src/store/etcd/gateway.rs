@@ -62,13 +62,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// logins are needed if another etcd user is modified at the same moment.
 const SENDS_MAX: usize = 3;
 
-/// A member's response body.
-enum ResponseBody {
-    Whole(Bytes),
-    /// A body that is still streaming.
-    Streaming(Incoming),
-}
-
 /// The current login, if a user is configured.
 #[derive(Clone, Default)]
 struct AuthSession {
@@ -83,7 +76,7 @@ struct AuthSession {
 pub(super) struct Member(usize);
 
 /// A response, the member that sent it, and whether the request went to that member only.
-type FirstResponse = (ResponseBody, Member, bool);
+type FirstResponse<T> = (T, Member, bool);
 
 /// The hedging schedule of one request: which member to try next, and when.
 struct HedgeSchedule {
@@ -243,15 +236,10 @@ impl Gateway {
         path: &str,
         request_body: &impl Serialize,
     ) -> Result<(Member, JsonLines<Incoming>), GatewayError> {
-        match self
-            .send_and_track(path, json(request_body), true, false)
-            .await?
-        {
-            (ResponseBody::Streaming(body), member, _) => Ok((member, JsonLines::new(body))),
-            (ResponseBody::Whole(_), ..) => {
-                unreachable!("a streaming request never returns a whole body")
-            }
-        }
+        let body = json(request_body);
+        let attempt = |index: usize| self.post(&self.members[index], path, body.clone());
+        let (response, member, _) = self.send_and_track(true, attempt).await?;
+        Ok((member, JsonLines::new(response.into_body())))
     }
 
     /// Returns the database sizes of the members that respond.
@@ -295,29 +283,18 @@ impl Gateway {
     ) -> Result<(T, bool), GatewayError> {
         let request_body = json(request_body);
         let _permit = self.permits.acquire().await;
-        match self
-            .send_and_track(path, request_body, is_idempotent, true)
-            .await?
-        {
-            (ResponseBody::Whole(body), _, went_to_one_member) => {
-                Ok((parsed(&body)?, went_to_one_member))
-            }
-            (ResponseBody::Streaming(_), ..) => {
-                unreachable!("a request for the whole body never returns a stream")
-            }
-        }
+        let attempt =
+            |index: usize| self.post_and_read(&self.members[index], path, request_body.clone());
+        let (body, _, went_to_one_member) = self.send_and_track(is_idempotent, attempt).await?;
+        Ok((parsed(&body)?, went_to_one_member))
     }
 
-    async fn send_and_track(
+    async fn send_and_track<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        path: &str,
-        request_body: Bytes,
         is_idempotent: bool,
-        whole: bool,
-    ) -> Result<FirstResponse, GatewayError> {
-        let result = self
-            .send_with_failover(path, request_body, is_idempotent, whole)
-            .await;
+        attempt: impl Fn(usize) -> F,
+    ) -> Result<FirstResponse<T>, GatewayError> {
+        let result = self.send_with_failover(is_idempotent, attempt).await;
         let refused = result.as_ref().err().filter(|error| error.is_permanent());
         if !self.is_refused.swap(refused.is_some(), Ordering::Relaxed)
             && let Some(error) = refused
@@ -334,13 +311,11 @@ impl Gateway {
 
     /// Tries the preferred member, then the next one after each short wait, until one responds. With `is_idempotent`,
     /// several members may execute the request. With `whole`, waits for the complete response body.
-    async fn send_with_failover(
+    async fn send_with_failover<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        path: &str,
-        request_body: Bytes,
         is_idempotent: bool,
-        whole: bool,
-    ) -> Result<FirstResponse, GatewayError> {
+        attempt: impl Fn(usize) -> F,
+    ) -> Result<FirstResponse<T>, GatewayError> {
         let deadline = Instant::now() + REQUEST_TIMEOUT.get();
         let first = self.preferred.load(Ordering::Relaxed);
         let mut schedule = HedgeSchedule::new(first, self.members.len(), is_idempotent);
@@ -349,8 +324,7 @@ impl Gateway {
         while !(pending.is_empty() && schedule.is_exhausted()) {
             let is_first_round = schedule.is_first_round();
             if let Some(index) = schedule.next_member(pending.is_empty()) {
-                let attempt = self.attempt(&self.members[index], path, request_body.clone(), whole);
-                pending.push(attempt.map(move |done| (index, done)));
+                pending.push(attempt(index).map(move |done| (index, done)));
             }
             let done = tokio::select! {
                 Some(done) = pending.next() => done,
@@ -388,19 +362,10 @@ impl Gateway {
         Err(last.unwrap_or_else(|| GatewayError::Response("no members are configured".into())))
     }
 
-    async fn attempt(
-        &self,
-        member: &str,
-        path: &str,
-        request_body: Bytes,
-        whole: bool,
-    ) -> Result<ResponseBody, Failure> {
-        let response = self.post(member, path, request_body).await?;
-        Ok(if whole {
-            ResponseBody::Whole(read_body(member, response).await.map_err(Failure::Sent)?)
-        } else {
-            ResponseBody::Streaming(response.into_body())
-        })
+    /// Sends a request to one member, and reads the whole response.
+    async fn post_and_read(&self, member: &str, path: &str, body: Bytes) -> Result<Bytes, Failure> {
+        let response = self.post(member, path, body).await?;
+        read_body(member, response).await.map_err(Failure::Sent)
     }
 
     /// Sends a request, logging in first if a user is configured. Returns the response if its status is 200.

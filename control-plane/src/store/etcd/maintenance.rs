@@ -34,7 +34,7 @@ use super::{
     Etcd, Inner,
     database::Database,
     error::GatewayError,
-    messages::{Range, TXN, Txn, TxnResponse},
+    messages::{TXN, Txn, TxnResponse},
 };
 use crate::store::COMMIT_MAX;
 
@@ -194,7 +194,7 @@ impl Maintenance {
     /// Returns the revision of a heartbeat not seen before.
     async fn heartbeat(&mut self, etcd: &Etcd) -> Result<Option<u64>, GatewayError> {
         let key = etcd.key(HEARTBEAT_KEY);
-        let found = etcd.range(Range::of_key(key.clone())).await?;
+        let found = etcd.read_key(HEARTBEAT_KEY).await?;
         let last = found
             .kvs
             .first()

@@ -15,7 +15,7 @@ use super::{
     gateway::Member,
     is_family,
     lines::JsonLines,
-    messages::{self, Events, Range, WatchRequest},
+    messages::{self, Events, WatchRequest},
 };
 use crate::store::{Change, WatchEvent, family};
 
@@ -154,8 +154,7 @@ impl WatchTask {
             if events.canceled {
                 // etcd cancelled the watch, probably because the auth token has expired. A read renews it, or reports
                 // why it cannot be renewed.
-                let key = self.etcd.key(&self.prefix);
-                let read = self.etcd.range(Range::of_key(key)).await;
+                let read = self.etcd.read_key(&self.prefix).await;
                 let reason = || GatewayError::Response(events.cancel_reason);
                 return StreamEnd::Failed(read.err().unwrap_or_else(reason));
             }
@@ -194,8 +193,7 @@ impl WatchTask {
 
     /// Checks whether the whole etcd cluster is behind this watch, because it lost its data or was rolled back.
     async fn is_lost(&self) -> bool {
-        let key = self.etcd.key(&self.prefix);
-        let read = self.etcd.range(Range::of_key(key)).await;
+        let read = self.etcd.read_key(&self.prefix).await;
         read.is_ok_and(|read| read.header.revision < self.from)
     }
 
