@@ -8,7 +8,6 @@ mod serve;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use link::Links;
 use membership::{
     Membership,
     node::{NodeInfo, Phase},
@@ -35,7 +34,6 @@ use crate::{
     control::serve::{ClientLimiter, Server},
     doctor::webhook,
     nodes::{
-        edge_client::EdgeClient,
         notifier,
         topology::{self, Topology},
     },
@@ -76,7 +74,6 @@ pub struct Control {
     topology: watch::Sender<Arc<Topology>>,
     membership: Membership,
     listeners: Listeners,
-    edges: EdgeClient,
     /// The data directory, locked until shutdown.
     data_dir: Arc<DataDir>,
 }
@@ -119,15 +116,14 @@ impl Control {
             topology,
             membership,
             listeners,
-            edges,
             data_dir,
         } = self;
         let membership = Arc::new(membership);
-        let issuing = runtime::spawn(issuer(&app, &edges).run(stopping.clone()));
-        let links = edges.links.clone();
-        let background = start_background(&app, topology, &membership, edges, data_dir);
+        let issuing = runtime::spawn(issuer(&app).run(stopping.clone()));
+
+        let background = start_background(&app, topology, &membership, data_dir);
         info!(%http, %steer, gossip = %membership.address(), node = %app.config.id, "serving");
-        let servers = listeners.serve(&app, &links, &stopping);
+        let servers = listeners.serve(&app, &stopping);
 
         let (mode, output) = mode.await;
         info!(ending = ?mode, "draining");
@@ -151,7 +147,7 @@ runtime::debug_by_name!(Control);
 
 impl Listeners {
     /// Starts a server on each listener.
-    fn serve(self, app: &Arc<App>, links: &Links, stopping: &watch::Receiver<bool>) -> JoinSet<()> {
+    fn serve(self, app: &Arc<App>, stopping: &watch::Receiver<bool>) -> JoinSet<()> {
         let config = &app.config;
         let steering = |is_https| api::steering::router(app.clone(), is_https);
         let listeners = [
@@ -172,7 +168,7 @@ impl Listeners {
                 name,
                 listener,
                 tls,
-                links: (name == "http").then(|| links.clone()),
+                links: (name == "http").then(|| app.edges.links.clone()),
                 router,
                 connections_max: config.limits.connections,
                 limiter: limiter.clone(),
@@ -184,13 +180,13 @@ impl Listeners {
     }
 }
 
-fn issuer(app: &App, edges: &EdgeClient) -> Issuer {
+fn issuer(app: &App) -> Issuer {
     Issuer {
         certificates: app.certificates.clone(),
         acme: app.config.acme.clone(),
         dns: app.dns.clone(),
         me: app.config.id.clone(),
-        net: edges.net.clone(),
+        net: app.edges.net.clone(),
         clock: app.clock.clone(),
         sites: app.sites.subscribe(),
         topology: app.topology.clone(),
@@ -202,9 +198,9 @@ fn start_background(
     app: &Arc<App>,
     topology: watch::Sender<Arc<Topology>>,
     membership: &Arc<Membership>,
-    edges: EdgeClient,
     data_dir: Arc<DataDir>,
 ) -> JoinSet<()> {
+    let edges = &app.edges;
     let mut tasks = JoinSet::new();
     let nodes = || app.topology.clone();
 
@@ -238,7 +234,7 @@ fn start_background(
         nodes(),
     );
     tasks.spawn_boxed(notifying);
-    start_trust(app, membership, &edges, &mut tasks);
+    start_trust(app, membership, &mut tasks);
     tasks.spawn_boxed(app.certificates.clone().run());
     tasks.spawn_boxed(app.identities.clone().run(app.certificates.clone()));
     tasks.spawn_boxed(app.keyring.clone().run(data_dir.clone()));
@@ -271,7 +267,12 @@ fn start_background(
     let places = app.places.clone();
     tasks.spawn_boxed(geo::reload_periodically(move || places.reload()));
     tasks.spawn_boxed(edges.links.clone().watch_plain());
-    let watching = topology::run(membership.clone(), app.places.clone(), edges.net, topology);
+    let watching = topology::run(
+        membership.clone(),
+        app.places.clone(),
+        edges.net.clone(),
+        topology,
+    );
     tasks.spawn_boxed(watching);
     tasks
 }
@@ -293,12 +294,8 @@ fn start_doctor(app: &Arc<App>, tasks: &mut JoinSet<()>) {
 }
 
 /// Starts the tasks that maintain the trust list and the known edges, and rotate the cluster secret.
-fn start_trust(
-    app: &App,
-    membership: &Arc<Membership>,
-    edges: &EdgeClient,
-    tasks: &mut JoinSet<()>,
-) {
+fn start_trust(app: &App, membership: &Arc<Membership>, tasks: &mut JoinSet<()>) {
+    let edges = &app.edges;
     tasks.spawn_boxed(app.trust.clone().run());
     let me = ControlPlane {
         node: app.config.id.clone(),

@@ -1,6 +1,6 @@
 //! Builds a control plane in dependency order: files, store, registries, listeners, gossip.
 
-use std::{collections::HashMap, mem, net::SocketAddr, path::Path, sync::Arc};
+use std::{collections::HashMap, io, mem, net::SocketAddr, path::Path, sync::Arc};
 
 use crypto::{
     identity::{KEY_FILE, NodeKey},
@@ -101,7 +101,7 @@ impl Control {
             receipts,
             known_edges: registries.known_edges,
             warming: files.warming,
-            edges: edges.clone(),
+            edges,
             dns: files.dns,
             doctor: Doctor::new(clock.clone()),
             accusations: Accusations::default(),
@@ -117,7 +117,6 @@ impl Control {
             topology,
             membership,
             listeners,
-            edges,
             data_dir: files.data_dir,
         })
     }
@@ -152,10 +151,7 @@ impl Files {
         let opening = move || {
             let data_dir = Arc::new(DataDir::open(&config.data_dir)?);
             let read = if config.keeps_secret {
-                load_or_generate(&config.data_dir).map_err(|source| StartError::File {
-                    name: SECRET_FILE,
-                    source,
-                })?
+                load_or_generate(&config.data_dir).map_err(file_error(SECRET_FILE))?
             } else {
                 config.secret.clone()
             };
@@ -165,20 +161,11 @@ impl Files {
             let database = config.database.open()?;
             let sites_version = sites_version(&data_dir)?;
             let warming = Warming::open(data_dir.clone(), clock.clone());
-            let warming = warming.map_err(|source| StartError::File {
-                name: "warm-*.json",
-                source,
-            })?;
+            let warming = warming.map_err(file_error("warm-*.json"))?;
             let usage = Usage::open(data_dir.clone(), config.id.clone(), clock);
-            let usage = usage.map_err(|source| StartError::File {
-                name: "usage",
-                source,
-            })?;
+            let usage = usage.map_err(file_error("usage"))?;
             let key = NodeKey::open_or_temporary(&config.data_dir);
-            let key = key.map_err(|source| StartError::File {
-                name: KEY_FILE,
-                source,
-            })?;
+            let key = key.map_err(file_error(KEY_FILE))?;
             Ok(Self {
                 key,
                 data_dir,
@@ -194,6 +181,11 @@ impl Files {
     }
 }
 
+/// Returns a function that adds the name of a file in the data directory to an I/O error.
+fn file_error(name: &'static str) -> impl FnOnce(io::Error) -> StartError {
+    move |source| StartError::File { name, source }
+}
+
 fn sites_version(dir: &DataDir) -> Result<u64, StartError> {
     #[derive(Deserialize)]
     struct LegacySites {
@@ -201,10 +193,7 @@ fn sites_version(dir: &DataDir) -> Result<u64, StartError> {
     }
     let before = dir
         .read(LEGACY_SITES_FILE)
-        .map_err(|source| StartError::File {
-            name: LEGACY_SITES_FILE,
-            source,
-        })?;
+        .map_err(file_error(LEGACY_SITES_FILE))?;
     let read = |bytes: Vec<u8>| serde_json::from_slice::<LegacySites>(&bytes).ok();
     Ok(before.and_then(read).map_or(0, |before| before.version))
 }
