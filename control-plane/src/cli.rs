@@ -39,7 +39,10 @@ use std::{
 use anyhow::{Context, anyhow};
 use clap::{Args, Parser, Subcommand};
 use membership::node::NodeId;
-use runtime::process::{error_chain, init_telemetry, owner::create_files_for_owner, sockets};
+use runtime::{
+    clock::Clock,
+    process::{error_chain, init_telemetry, owner::create_files_for_owner, sockets},
+};
 use settings::{ConfigSource, text};
 use site::parse_host_input;
 use toml::Value;
@@ -553,6 +556,10 @@ fn text_of(path: &Path, bytes_max: u64, parts: &str) -> anyhow::Result<String> {
 )]
 fn pause(time: Duration) {
     std::thread::sleep(time);
+}
+
+fn now_ms() -> u64 {
+    Clock::system().unix_ms()
 }
 
 fn print(text: &str) -> anyhow::Result<()> {

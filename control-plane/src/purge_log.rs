@@ -139,11 +139,6 @@ impl PurgeLog {
         self.retained().scopes()
     }
 
-    /// Checks whether the store is unavailable.
-    pub(crate) fn is_store_unavailable(&self) -> bool {
-        self.0.store.is_unavailable()
-    }
-
     /// Appends a purge to the log and returns its position. On success the purge is durable. After a store error, the
     /// purge may still be in the log.
     pub(crate) async fn append(&self, purge: Purge, by: String) -> Result<Position, AppendError> {

@@ -15,7 +15,7 @@ use axum::{
 };
 use purge::{Purge, Scope};
 use serde::Deserialize;
-use wire::{CertificateKind, PURGE_PAGE_MAX, PurgeState, PurgeStatus};
+use wire::{CertificateKind, PURGE_PAGE_MAX, PurgeStatus};
 
 use super::{
     ApiError, App,
@@ -29,6 +29,7 @@ use super::{
 use crate::{
     access::rights::{Caller, Permission},
     journal::Entry,
+    purge_log::receipts::{acknowledged, is_timed},
     sites::journal_entries,
 };
 
@@ -81,8 +82,7 @@ async fn page(
     let Query(query) = query.map_err(|error| bad_query(&error, &["before", "site", "limit"]))?;
     let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
-        let reason = format!("1 to {LIMIT_MAX}, not {limit}");
-        return Err(ApiError::parameter("limit", reason));
+        return Err(ApiError::out_of_range("limit", limit, LIMIT_MAX));
     }
     let here = app.clone();
     // With thousands of sites, this would block a runtime thread for too long.
@@ -165,9 +165,7 @@ fn purges(app: &App) -> Vec<Entry> {
 
 /// Builds the entry for a purge, including how many edges have acknowledged it.
 pub(super) fn purge_entry(status: &PurgeStatus) -> Entry {
-    let done = status.nodes.iter();
-    let done = done.filter(|node| node.state == PurgeState::Acknowledged);
-    let done = done.count();
+    let done = acknowledged(status);
     let all = status.nodes.len();
     let ms = status.elapsed_ms;
     let request = Purge {
@@ -175,8 +173,7 @@ pub(super) fn purge_entry(status: &PurgeStatus) -> Entry {
         scopes: status.scopes.clone(),
         soft: status.soft,
     };
-    // After a restart, a control plane knows which edges have acknowledged a purge, but not when.
-    let after = if ms > 0 || status.nodes.iter().any(|node| node.ms.is_some()) {
+    let after = if is_timed(status) {
         format!(" after {ms} ms")
     } else {
         String::new()
@@ -210,6 +207,7 @@ fn purge(at: u64, by: &str, purge: &Purge) -> Entry {
 #[cfg(test)]
 mod tests {
     use wire::PurgeReceipt;
+    use wire::PurgeState;
 
     use super::*;
 

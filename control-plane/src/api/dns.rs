@@ -192,10 +192,9 @@ async fn explain(
 ) -> Result<Json<SteeringExplanation>, ApiError> {
     let client =
         parameter("client", pairs)?.ok_or_else(|| ApiError::parameter("client", "missing"))?;
-    let client: IpAddr = strip_brackets(client.trim()).parse().map_err(|_| {
-        let given: String = client.chars().take(80).collect();
-        ApiError::parameter("client", format!("{given:?} is not an IP address"))
-    })?;
+    let client: IpAddr = strip_brackets(client.trim())
+        .parse()
+        .map_err(|_| ApiError::invalid_client(&client))?;
     let _slot = app.requests.explain_slots.acquire().await;
     let explanation = query_name_servers(&app, &format!("{STEERING}?client={client}")).await;
     let reason = "no name server responds: `control-plane dns` shows how to set one up";

@@ -1,5 +1,7 @@
 //! The API's error response: a status, a reason, and the request field that is invalid.
 
+use std::fmt::{Debug, Display};
+
 use axum::{
     Json,
     http::StatusCode,
@@ -23,6 +25,17 @@ impl ApiError {
     /// Creates a 400 error from the field and reason that a request's validation returns.
     pub(crate) fn from_validation((field, reason): (&str, String)) -> Self {
         Self::parameter(field, reason)
+    }
+
+    /// Creates a 400 error for a parameter that is not a number from 1 to `max`.
+    pub(crate) fn out_of_range(field: &str, given: impl Debug, max: impl Display) -> Self {
+        Self::parameter(field, format!("1 to {max}, not {given:?}"))
+    }
+
+    /// Creates a 400 error for a `client` parameter that is not an IP address.
+    pub(crate) fn invalid_client(given: &str) -> Self {
+        let given: String = given.chars().take(80).collect();
+        Self::parameter("client", format!("{given:?} is not an IP address"))
     }
 
     /// Creates a 400 error for an unknown parameter, so that a misspelt one is not silently ignored.

@@ -116,7 +116,7 @@ fn sample_store(app: &App, sample: &Sample) {
     let log = &app.purge_log;
     sample.purge_log_head.set(as_i64(log.head().borrow().seq));
     sample.purge_scopes.set(as_i64(log.scopes()));
-    sample.store_up.set(i64::from(!log.is_store_unavailable()));
+    sample.store_up.set(i64::from(!app.store.is_unavailable()));
     for database in app.store.databases() {
         let member = [&*database.member];
         set(&sample.etcd_bytes, &member, database.bytes);

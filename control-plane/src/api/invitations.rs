@@ -319,12 +319,14 @@ async fn admit(
     let path = path.map_or(ADMISSIONS, |path| path.as_str());
     let response = match verify_sender(&keys, path, &headers, &body, now_ms) {
         Ok(node) => {
-            let machine = JoiningMachine {
+            let attempt = Attempt {
+                at: now_ms,
                 node,
                 from,
-                is_direct: is_direct(from, socket, &headers),
+                key: admission.key,
             };
-            admit_machine(&app, machine, &secret, &admission, now_ms).await
+            let address = is_direct(from, socket, &headers).then_some(from);
+            admit_machine(&app, attempt, address, &secret, &admission).await
         }
         Err(AuthError::WrongTime { apart_ms }) => Err(wrong_clock(apart_ms)),
         Err(_) => return Err(unknown()),
@@ -364,14 +366,6 @@ fn wrong_clock(apart_ms: u64) -> ApiError {
     ApiError::of_field(StatusCode::BAD_REQUEST, TIME_HEADER, reason)
 }
 
-/// A joining machine whose request has a valid signature.
-struct JoiningMachine {
-    node: NodeId,
-    from: IpAddr,
-    /// Whether `from` is the machine's own address, at which other nodes may reach it.
-    is_direct: bool,
-}
-
 /// Checks whether `from` is the joining machine's own address, and neither a proxy's nor a loopback address.
 fn is_direct(from: IpAddr, socket: SocketAddr, headers: &HeaderMap) -> bool {
     let is_proxy = is_forwarded(headers) && from == socket.ip().to_canonical();
@@ -379,21 +373,16 @@ fn is_direct(from: IpAddr, socket: SocketAddr, headers: &HeaderMap) -> bool {
 }
 
 /// Admits a machine, and returns the encrypted settings that it needs to join.
+///
+/// `address` is the machine's own address, if it has connected directly.
 async fn admit_machine(
     app: &App,
-    machine: JoiningMachine,
+    attempt: Attempt,
+    address: Option<IpAddr>,
     secret: &[u8],
     admission: &Admission,
-    now_ms: u64,
 ) -> Result<Json<AdmissionResponse>, ApiError> {
-    let JoiningMachine {
-        node,
-        from,
-        is_direct,
-    } = machine;
-    let Admission {
-        invitation, key, ..
-    } = admission;
+    let Attempt { node, key, .. } = &attempt;
     let (public, sealing) = agree_on_key(secret, admission)?;
 
     wait_for_rotation(app).await?;
@@ -403,30 +392,28 @@ async fn admit_machine(
             .live_node(id)
             .is_some_and(|live| live.key != Some(*key))
     };
-    if is_live(&node) {
-        return Err(name_taken(&node, is_live));
+    if is_live(node) {
+        return Err(name_taken(node, is_live));
     }
-    let attempt = Attempt {
-        at: now_ms,
-        node: node.clone(),
-        from,
-        key: *key,
-    };
+
     let trust = app.trust.snapshot();
-    let admitted = app.invitations.admit(invitation, &attempt, &trust).await;
+    let admitted = app
+        .invitations
+        .admit(&admission.invitation, &attempt, &trust)
+        .await;
     let (one, outcome) = admitted?;
     match outcome {
         JoinResult::Admitted | JoinResult::AlreadyAdmitted => {
-            if is_invited_again(&trust, &node, one.created_at) {
-                app.trust.readmit(&node, &one.created_by).await?;
+            if is_invited_again(&trust, node, one.created_at) {
+                app.trust.readmit(node, &one.created_by).await?;
             }
         }
-        JoinResult::NameTaken => return Err(name_taken(&node, |id| *id == node || is_live(id))),
+        JoinResult::NameTaken => return Err(name_taken(node, |id| id == node || is_live(id))),
         JoinResult::Refused(state) | JoinResult::RefusedUnrecorded(state) => {
             return Err(ApiError::new(StatusCode::GONE, one.end_reason(state)));
         }
     }
-    let address = Some(from).filter(|_| is_direct);
+
     let admitted = join_settings(app, &topology, one.region, address);
     Ok(Json(AdmissionResponse {
         exchange: public,

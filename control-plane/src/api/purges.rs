@@ -227,10 +227,7 @@ async fn page(
     };
     let count = |name: &str, given: Option<usize>| match given.unwrap_or(count_max) {
         count if (1..=count_max).contains(&count) => Ok(count),
-        count => {
-            let reason = format!("1 to {count_max}, not {count}");
-            Err(ApiError::parameter(name, reason))
-        }
+        count => Err(ApiError::out_of_range(name, count, count_max)),
     };
     let has_position = query.log.is_some() || query.after.is_some() || query.limit.is_some();
     let mut page = match query.last {
@@ -309,19 +306,15 @@ async fn show(
     PathName(seq): PathName,
 ) -> Result<Json<PurgeStatus>, ApiError> {
     let status = seq.parse().ok().and_then(|seq| find_status(&app, seq));
-    if let Some(status) = &status {
-        caller.check_site(&status.site)?;
-    }
-    let seq = truncated(&seq);
-    let named = status.map(|status| app.requests.clocks.annotate(status, app.clock.unix_ms()));
-    let shown = named.map(|status| {
-        let is_own = caller.role().is_some() && status.by == caller.name;
-        if is_own { status } else { paths.apply(status) }
-    });
-    shown.map(Json).ok_or_else(|| {
-        ApiError::not_found(format!(
+    let Some(status) = status else {
+        let seq = truncated(&seq);
+        return Err(ApiError::not_found(format!(
             "no purge {seq:?} in the log: it never existed, or later purges have superseded it; GET {PURGES}?after=N \
              lists them"
-        ))
-    })
+        )));
+    };
+    caller.check_site(&status.site)?;
+    let status = app.requests.clocks.annotate(status, app.clock.unix_ms());
+    let is_own = caller.role().is_some() && status.by == caller.name;
+    Ok(Json(if is_own { status } else { paths.apply(status) }))
 }

@@ -17,11 +17,7 @@ use super::{
     extract::Pairs,
     route::{MAC, NODE_ID, Route, Values},
 };
-use crate::{
-    access::rights::Permission,
-    nodes::steer::rank::{self, ClientLocation},
-    store::json,
-};
+use crate::{access::rights::Permission, nodes::steer::rank, store::json};
 
 /// How long a ranking may be cached. Locations do not change; load does, but edges learn it through gossip.
 const TTL_S: u64 = 30;
@@ -88,17 +84,12 @@ async fn edges(
     Pairs(pairs): Pairs,
 ) -> Result<Json<EdgesResponse>, ApiError> {
     let (client, limit) = parameters("client", pairs)?;
-    let client: IpAddr = client.parse().map_err(|_| {
-        let given: String = client.chars().take(80).collect();
-        ApiError::parameter("client", format!("{given:?} is not an IP address"))
-    })?;
+    let client: IpAddr = client
+        .parse()
+        .map_err(|_| ApiError::invalid_client(&client))?;
     let client_location = app.places.locate(client);
     app.metrics.count_geo_lookup(client_location.source());
-    let vantage = ClientLocation {
-        point: client_location.point(),
-        region: &client_location.region,
-        is_public: !settings::network::is_private(client.to_canonical()),
-    };
+    let vantage = client_location.vantage(client);
     let edges = rank::edges_for(vantage, app.topology().placed_nodes(), limit);
     Ok(Json(EdgesResponse {
         client: client.to_string(),
@@ -119,10 +110,7 @@ fn parameters(name: &str, pairs: Vec<(String, String)>) -> Result<(String, usize
                 .parse()
                 .ok()
                 .filter(|limit| (1..=LIMIT_MAX).contains(limit))
-                .ok_or_else(|| {
-                    let reason = format!("1 to {LIMIT_MAX}, not {value:?}");
-                    ApiError::parameter("limit", reason)
-                })?;
+                .ok_or_else(|| ApiError::out_of_range("limit", &value, LIMIT_MAX))?;
         } else {
             return Err(ApiError::unknown_parameter(&key));
         }

@@ -28,10 +28,7 @@ use wire::{RankedEdge, visit};
 use super::App;
 use crate::{
     metrics::NO_NAME,
-    nodes::steer::{
-        self, EdgeScheme, Reason,
-        rank::{self, ClientLocation},
-    },
+    nodes::steer::{self, EdgeScheme, Reason, rank},
 };
 
 /// `Retry-After` when no edge is ready, in seconds: gossip takes about this long to discover a new one.
@@ -102,11 +99,7 @@ fn redirect(
         .map_or(is_https, |scheme| scheme == Scheme::Https);
     let client_location = app.places.locate(client.address);
     app.metrics.count_geo_lookup(client_location.source());
-    let vantage = ClientLocation {
-        point: client_location.point(),
-        region: &client_location.region,
-        is_public: !settings::network::is_private(client.address.to_canonical()),
-    };
+    let vantage = client_location.vantage(client.address);
     let atlas = app.topology();
     let nodes = atlas.placed_nodes();
     let nodes = nodes.filter(|placed| !is_https || placed.node.https_url().is_some());

@@ -357,10 +357,8 @@ async fn top(
             "minutes" => {
                 let given = value.parse().ok();
                 let given = given.filter(|minutes| (1..=TOP_MINUTES_MAX).contains(minutes));
-                minutes = given.ok_or_else(|| {
-                    let reason = format!("1 to {TOP_MINUTES_MAX}, not {value:?}");
-                    ApiError::parameter("minutes", reason)
-                })?;
+                minutes = given
+                    .ok_or_else(|| ApiError::out_of_range("minutes", &value, TOP_MINUTES_MAX))?;
             }
             _ => return Err(ApiError::unknown_parameter(&key)),
         }

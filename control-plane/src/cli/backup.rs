@@ -12,7 +12,6 @@ use axum::http::Method;
 use clap::{ArgGroup, Args};
 use membership::node::NodeId;
 use runtime::{
-    clock::Clock,
     net::SystemNet,
     process::{
         owner::as_owner,
@@ -24,7 +23,7 @@ use wire::{ADOPTION, COPIES, NODES};
 use super::{
     Api, ServeArguments,
     client::{RESPONSE_BYTES_MAX, parsed},
-    print,
+    now_ms, print,
     sites::diff_text,
     tables::plain,
 };
@@ -61,7 +60,7 @@ impl BackupArgs {
         if read_backup(&self.file).is_ok_and(|old| store(old) != store(backup)) {
             let kept = self
                 .file
-                .with_extension(format!("replaced-{}.json", Clock::system().unix_ms()));
+                .with_extension(format!("replaced-{}.json", now_ms()));
             fs::rename(&self.file, &kept).with_context(|| kept.display().to_string())?;
             print(&format!(
                 "kept the backup of an earlier store as {}\n",
@@ -163,7 +162,7 @@ impl RestoreArgs {
 
 /// Replaces the configured store with `backup`, or else with the embedded store, which is then set aside.
 async fn restore(config: &Config, backup: Option<Backup>, may_replace: bool) -> anyhow::Result<()> {
-    let now_ms = Clock::system().unix_ms();
+    let now_ms = now_ms();
     let dir = DataDir::open(&config.data_dir)?;
     let open = |address| open_store(address, &dir, Arc::new(SystemNet));
     let unused = config.unused_store().filter(|_| backup.is_none());

@@ -10,8 +10,6 @@ use axum::http::Method;
 use bytes::Bytes;
 use certificate::PEM_BYTES_MAX;
 use clap::{Args, Subcommand};
-use membership::node::NodeId;
-use runtime::clock::Clock;
 use settings::text;
 use wire::{
     CERTIFICATES, CertificatePut, CertificatePutResponse, CertificateState, CertificateStatus,
@@ -21,8 +19,8 @@ use wire::{
 use super::{
     Api, ago,
     client::path_of,
-    print, table,
-    tables::{plain, warning_lines},
+    now_ms, print, table,
+    tables::{joined, plain, warning_lines},
 };
 use crate::{api::CERTIFICATE_AUTHORITY, store::json};
 
@@ -82,14 +80,12 @@ impl Certificates {
     pub(super) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Put(put) => put.run(),
-            Self::List(api) => api.show(CERTIFICATES, |response| {
-                list(response, Clock::system().unix_ms())
-            }),
+            Self::List(api) => api.show(CERTIFICATES, |response| list(response, now_ms())),
             Self::Show { name, api } => {
                 let path = path_of(CERTIFICATES, &name);
                 api.show(&path, |status: &CertificateStatus| {
                     let chain = status.chain.clone().unwrap_or_default();
-                    details(status, Clock::system().unix_ms()) + &chain
+                    details(status, now_ms()) + &chain
                 })
             }
             Self::Renew { name, api } => {
@@ -150,7 +146,7 @@ fn show(api: &Api, response: &Bytes, what: &str) -> anyhow::Result<()> {
             response.names.join(", ")
         );
         if let Some(until) = response.not_after {
-            let left = ago(Clock::system().unix_ms(), until);
+            let left = ago(now_ms(), until);
             text.push_str(&format!(", valid for {left} more"));
         }
         text.push('\n');
@@ -210,12 +206,12 @@ fn list(response: &CertificatesResponse, now_ms: u64) -> String {
         .map(ToString::to_string)
         .collect();
     if !edges.is_empty() {
-        let names: Vec<_> = edges.iter().take(EDGES_SHOWN_MAX).cloned().collect();
-        let more = match edges.len() - names.len() {
+        let names = joined(edges.iter().take(EDGES_SHOWN_MAX), ", ");
+        let more = match edges.len().saturating_sub(EDGES_SHOWN_MAX) {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        text.push_str(&format!("\nedges: {}{more}\n", names.join(", ")));
+        text.push_str(&format!("\nedges: {names}{more}\n"));
     }
     for one in &response.certificates {
         text.push_str(&format_problems(one, now_ms));
@@ -227,7 +223,7 @@ fn list(response: &CertificatesResponse, now_ms: u64) -> String {
 fn format_problems(one: &CertificateStatus, now_ms: u64) -> String {
     let mut text = String::new();
     if !one.missing_at.is_empty() && one.version != 0 {
-        let edges = listed(&one.missing_at);
+        let edges = joined(&one.missing_at, ", ");
         text.push_str(&format!("\n{}: not yet at {edges}\n", one.id));
     }
     if one.failure.is_none() && one.advice.is_none() {
@@ -251,11 +247,6 @@ fn format_problems(one: &CertificateStatus, now_ms: u64) -> String {
     text
 }
 
-fn listed(edges: &[NodeId]) -> String {
-    let edges: Vec<_> = edges.iter().map(ToString::to_string).collect();
-    edges.join(", ")
-}
-
 fn details(one: &CertificateStatus, now_ms: u64) -> String {
     let time = |at: u64| {
         if at <= now_ms {
@@ -273,8 +264,8 @@ fn details(one: &CertificateStatus, now_ms: u64) -> String {
         ("valid from", one.not_before.map(time)),
         ("expires", one.not_after.map(time)),
         ("renews", one.renews_at.map(time)),
-        ("served by", Some(listed(&one.served_by))),
-        ("not yet at", Some(listed(&one.missing_at))),
+        ("served by", Some(joined(&one.served_by, ", "))),
+        ("not yet at", Some(joined(&one.missing_at, ", "))),
         ("failed", one.failed_at.map(time)),
         ("reason", one.failure.as_deref().map(plain)),
         ("what to do", one.advice.as_deref().map(plain)),

@@ -281,6 +281,13 @@ pub(super) fn path_of(resource: &str, name: &str) -> String {
     format!("{resource}/{}", encoded(name))
 }
 
+/// Returns the path of an item with a generated ID. Such an ID has only letters and digits, so other characters are
+/// dropped, and cannot change the path.
+pub(super) fn path_of_id(resource: &str, id: &str) -> String {
+    let id: String = id.chars().filter(char::is_ascii_alphanumeric).collect();
+    format!("{resource}/{id}")
+}
+
 /// Percent-encodes text for use as a path segment or a query value.
 pub(super) fn encoded(text: &str) -> String {
     let is_kept = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);

@@ -8,7 +8,7 @@ use steering::table::report::{SteeredEdge, SteeringCandidate, SteeringExplanatio
 use super::{
     client::{Api, encoded},
     doctor::wrapped,
-    tables::{plain, table},
+    tables::{joined, plain, table},
 };
 use crate::{
     api::dns::{DNS, DNS_EXPLAIN, DnsStatus},
@@ -90,12 +90,12 @@ fn status_text(status: &DnsStatus) -> String {
                     }
                 )
             };
-            let addresses: Vec<_> = edge.addresses.iter().map(address).collect();
+
             [
                 edge.id.to_string(),
                 edge.state.label().to_owned(),
                 format!("{}%", edge.shed_percent),
-                addresses.join(" "),
+                joined(edge.addresses.iter().map(address), " "),
             ]
         };
         text += &format!(
@@ -161,8 +161,8 @@ fn explanation_text(found: &SteeringExplanation) -> String {
     } else {
         format!(" ({})", place.join(", "))
     };
-    let edges: Vec<_> = found.edges.iter().map(ToString::to_string).collect();
-    let mut text = format!("{}{place} goes to {}\n", found.client, edges.join(", "));
+    let edges = joined(&found.edges, ", ");
+    let mut text = format!("{}{place} goes to {edges}\n", found.client);
     text.extend(found.why.iter().map(|reason| wrapped("- ", reason)));
     let row = |edge: &SteeringCandidate| {
         let shown = |value: Option<f64>, unit| {

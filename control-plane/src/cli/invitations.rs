@@ -8,7 +8,7 @@ use runtime::clock::Clock;
 use settings::quantity::Span;
 use wire::INVITATIONS;
 
-use super::{Api, ago, client::path_of, table, tokens::print_stderr};
+use super::{Api, ago, client::path_of, table, tables::joined, tokens::print_stderr};
 use crate::{
     api::invitations::{InvitationList, InvitationStatus, NewInvitation},
     store::json,
@@ -92,7 +92,7 @@ fn invitations_table(list: &InvitationList, now_ms: u64) -> String {
     }
     let rows = list.invitations.iter().map(|one| {
         let names = one.admitted.iter().map(|one| one.node.as_str());
-        let names: Vec<_> = names.collect();
+
         [
             one.id.clone(),
             match one.state {
@@ -103,7 +103,7 @@ fn invitations_table(list: &InvitationList, now_ms: u64) -> String {
             one.refused.len().to_string(),
             one.region.clone(),
             one.created_by.clone(),
-            names.join(" "),
+            joined(names, " "),
         ]
     });
     let mut text = table(

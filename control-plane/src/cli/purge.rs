@@ -18,10 +18,13 @@ use wire::{
 
 use self::batches::{PurgeUrl, batches};
 use super::{
-    Api, ago, client::parsed, doctor::wrapped, pause, progress::ProgressLine, table, text_of,
-    watch::Watch,
+    Api, ago, client::parsed, doctor::wrapped, pause, progress::ProgressLine, table,
+    tables::joined, text_of, watch::Watch,
 };
-use crate::{purge_log::receipts::WAIT_MAX, store::json};
+use crate::{
+    purge_log::receipts::{WAIT_MAX, acknowledged, is_timed},
+    store::json,
+};
 
 /// Polling interval for the status of a purge.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -302,11 +305,6 @@ fn purge_path(seq: u64) -> String {
     format!("{PURGES}/{seq}")
 }
 
-fn acknowledged(status: &PurgeStatus) -> usize {
-    let is_done = |node: &&PurgeReceipt| node.state == PurgeState::Acknowledged;
-    status.nodes.iter().filter(is_done).count()
-}
-
 fn state_label(state: PurgeState) -> &'static str {
     match state {
         PurgeState::Pending => "pending",
@@ -332,9 +330,7 @@ fn status_text(status: &PurgeStatus) -> String {
     let reasons: String = reasons.collect();
     let how = if status.soft { "soft purge" } else { "purge" };
     let done = acknowledged(status);
-    // After a restart, a control plane does not know the acknowledgement times.
-    let is_timed = status.elapsed_ms > 0 || status.nodes.iter().any(|node| node.ms.is_some());
-    let last = if done > 0 && is_timed {
+    let last = if done > 0 && is_timed(status) {
         format!(", the last after {} ms", status.elapsed_ms)
     } else {
         String::new()
@@ -384,8 +380,7 @@ fn page_text(page: &PurgePage) -> String {
 }
 
 fn scopes(scopes: &[Scope]) -> String {
-    let shown = scopes.iter().take(SCOPES_SHOWN).map(Scope::to_string);
-    let mut text = shown.collect::<Vec<_>>().join(", ");
+    let mut text = joined(scopes.iter().take(SCOPES_SHOWN), ", ");
     if scopes.len() > SCOPES_SHOWN {
         text.push_str(&format!(", and {} more", scopes.len() - SCOPES_SHOWN));
     }

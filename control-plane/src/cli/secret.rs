@@ -8,10 +8,9 @@ use std::{
 use axum::http::Method;
 use clap::Subcommand;
 use crypto::secret::read_for_import;
-use membership::node::NodeId;
 use tokio::time::Instant;
 
-use super::{Api, client::parsed, pause, progress::ProgressLine};
+use super::{Api, client::parsed, pause, progress::ProgressLine, tables::joined};
 use crate::{
     api::{
         recovery::{ImportedSecret, SECRET_IMPORT},
@@ -108,7 +107,6 @@ pub(super) fn finish(api: &Api) -> anyhow::Result<()> {
 }
 
 fn progress_of(status: &RotationStatus) -> String {
-    let waits_for: Vec<_> = status.waits_for.keys().map(NodeId::as_str).collect();
     let what = match status.step {
         _ if status.state != State::Running => "the secret rotation has ended",
         Some(Step::Accept) => "step 1 of 3: all nodes learn the new secret",
@@ -116,10 +114,13 @@ fn progress_of(status: &RotationStatus) -> String {
         Some(Step::Forget) => "step 3 of 3: all nodes forget the old secret",
         Some(Step::Withdraw) | None => "all nodes go back to the old secret",
     };
-    if waits_for.is_empty() {
+    if status.waits_for.is_empty() {
         what.to_owned()
     } else {
-        format!("{what}; waiting for {}", waits_for.join(", "))
+        format!(
+            "{what}; waiting for {}",
+            joined(status.waits_for.keys(), ", ")
+        )
     }
 }
 
@@ -164,6 +165,7 @@ fn text(status: &RotationStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use membership::node::NodeId;
     use std::collections::BTreeMap;
 
     use super::*;

@@ -4,11 +4,10 @@ use std::{net::IpAddr, path::PathBuf};
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use runtime::clock::Clock;
 use settings::{quantity::Span, text};
 use site::{secret, signed};
 
-use super::print;
+use super::{now_ms, print};
 
 /// Maximum size of a key file. A key is much shorter.
 const KEY_FILE_BYTES_MAX: u64 = 4 << 10;
@@ -50,7 +49,7 @@ impl Sign {
             bail!("{}: the key {mistake}", file());
         }
         let grant = signed::Grant {
-            expires: (Clock::system().unix_ms() / 1000).saturating_add(self.expires.0.as_secs()),
+            expires: (now_ms() / 1000).saturating_add(self.expires.0.as_secs()),
             token_path: self.path.clone(),
             address: self.address,
             countries: self.countries.clone(),

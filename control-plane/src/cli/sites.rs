@@ -24,7 +24,7 @@ use super::{
     client::{HarmfulChange, Rejection, parsed, path_of},
     preview::{PreviewOptions, not_checked_text, notes_text},
     print, table,
-    tables::plain,
+    tables::{joined, plain},
 };
 use crate::store::json;
 
@@ -274,7 +274,6 @@ fn show(name: &str, version: Option<u64>, api: &Api) -> anyhow::Result<()> {
 fn switches_text(subject: &str, switches: &Switches) -> String {
     let mut text = String::new();
     if let Some(Maintenance { except }) = &switches.maintenance {
-        let except: Vec<_> = except.iter().map(ToString::to_string).collect();
         let lead = if except.is_empty() {
             ""
         } else {
@@ -282,7 +281,7 @@ fn switches_text(subject: &str, switches: &Switches) -> String {
         };
         text.push_str(&format!(
             "{subject}: maintenance mode{lead}{}\n",
-            except.join(" ")
+            joined(except, " ")
         ));
     }
     if let Some(until_ms) = switches.develop_until_ms {
@@ -495,8 +494,11 @@ fn line(text: &str) -> String {
 
 pub(super) fn sites_table(response: &SitesResponse) -> String {
     let rows = response.sites.iter().map(|site| {
-        let origins: Vec<_> = site.origins.iter().map(ToString::to_string).collect();
-        [site.name.clone(), site.hosts.join(" "), origins.join(" ")]
+        [
+            site.name.clone(),
+            site.hosts.join(" "),
+            joined(&site.origins, " "),
+        ]
     });
     let table = table(["SITE", "HOSTS", "ORIGINS"], rows, [16, 31, 31]);
     let sites = response.sites.iter();

@@ -1,6 +1,6 @@
 //! Human-readable tables that fit 80 columns, however long the node names are.
 
-use membership::node::{NodeId, Phase, Role};
+use membership::node::{Phase, Role};
 use wire::{EdgesResponse, LinkKind, NodeStatus, NodesResponse, PeersResponse, Place};
 
 use crate::doctor::clock_offsets;
@@ -77,11 +77,10 @@ fn notes_on_nodes(response: &NodesResponse) -> String {
         text += &format!("revoked: {}, by {}\n", one.node, plain(&one.by));
     }
     for one in &response.quarantined {
-        let seen_by: Vec<_> = one.by.iter().map(NodeId::as_str).collect();
         text += &format!(
             "quarantine: {}, seen by {}\n    {}\n",
             one.node,
-            seen_by.join(", "),
+            joined(&one.by, ", "),
             plain(&one.reason)
         );
     }
@@ -188,6 +187,12 @@ pub(super) fn warning_lines(warnings: &[String]) -> String {
         .iter()
         .map(|warning| format!("warning: {warning}\n"));
     lines.collect()
+}
+
+/// Formats the items with a separator between them.
+pub(super) fn joined<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(separator)
 }
 
 /// Replaces control characters with spaces, for text that comes from other programs.

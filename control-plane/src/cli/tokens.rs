@@ -11,10 +11,12 @@ use anyhow::{Context, bail};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use runtime::{clock::Clock, timer::TimeLimit};
+use runtime::timer::TimeLimit;
 use settings::quantity::Span;
 
-use super::{Api, ServeArguments, ago, pause, print, table};
+use super::{
+    Api, ServeArguments, ago, client::path_of_id, now_ms, pause, print, table, tables::joined,
+};
 use crate::{
     access::{
         keyring::TokenReset,
@@ -113,12 +115,12 @@ impl Tokens {
             }
             Self::List(api) => api.show(TOKENS, |list| tokens_table(list, now_ms())),
             Self::Rotate { id, grace, api } => {
-                let path = format!("{}/rotate", token_path(&id));
+                let path = format!("{}/rotate", path_of_id(TOKENS, &id));
                 let created = api.send(Method::POST, &path, json(&TokenRotation { grace }))?;
                 show(&created, &api, "has a new secret")
             }
             Self::Revoke { id, api } => {
-                let response = api.delete(&token_path(&id))?;
+                let response = api.delete(&path_of_id(TOKENS, &id))?;
                 api.print(&response, |status: &TokenStatus| {
                     format!("token {} ({}) is revoked\n", status.id, status.name)
                 })
@@ -189,15 +191,6 @@ pub(super) fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-fn token_path(id: &str) -> String {
-    let id: String = id.chars().filter(char::is_ascii_alphanumeric).collect();
-    format!("{TOKENS}/{id}")
-}
-
-fn now_ms() -> u64 {
-    Clock::system().unix_ms()
-}
-
 fn tokens_table(list: &TokenList, now_ms: u64) -> String {
     if list.tokens.is_empty() {
         return "no tokens: only this machine may change anything\n".into();
@@ -219,11 +212,7 @@ fn tokens_table(list: &TokenList, now_ms: u64) -> String {
             token.role.to_string(),
             match token.role {
                 Role::Purge => token.sites.join(" "),
-                Role::Certificates => {
-                    let named = token.certificates.iter().chain(&token.sites);
-                    let named: Vec<_> = named.map(String::as_str).collect();
-                    named.join(" ")
-                }
+                Role::Certificates => joined(token.certificates.iter().chain(&token.sites), " "),
                 Role::Admin | Role::Read => "all".into(),
             },
             token.created_by.clone(),
@@ -293,6 +282,6 @@ mod tests {
 
     #[test]
     fn a_token_id_is_sanitized_in_the_api_path() {
-        assert_eq!(token_path("01/../x?y"), "/v1/tokens/01xy");
+        assert_eq!(path_of_id(TOKENS, "01/../x?y"), "/v1/tokens/01xy");
     }
 }

@@ -11,7 +11,12 @@ use tokio::time::Instant;
 use wire::{WARM, WarmList, WarmNode, WarmRequest, WarmState, WarmStatus};
 
 use super::{
-    Api, client::parsed, pause, per_second, progress::ProgressLine, table, text_of, watch::Watch,
+    Api,
+    client::{parsed, path_of_id},
+    pause, per_second,
+    progress::ProgressLine,
+    table, text_of,
+    watch::Watch,
 };
 use crate::{api::warm::REQUEST_BYTES_MAX, store::json};
 
@@ -68,11 +73,13 @@ impl WarmArgs {
             return self.watch.show(&self.api, WARM, jobs_table);
         }
         if let (true, Some(id)) = (self.watch.is_enabled(), &self.status) {
-            return self.watch.show(&self.api, &job_path(id), status_text);
+            return self
+                .watch
+                .show(&self.api, &path_of_id(WARM, id), status_text);
         }
         let response = match (&self.status, &self.cancel) {
-            (Some(id), _) => self.api.get(&job_path(id))?,
-            (_, Some(id)) => self.api.delete(&job_path(id))?,
+            (Some(id), _) => self.api.get(&path_of_id(WARM, id))?,
+            (_, Some(id)) => self.api.delete(&path_of_id(WARM, id))?,
             (None, None) => self.start()?,
         };
         if !self.wait {
@@ -126,7 +133,7 @@ impl WarmArgs {
                 return Ok(response);
             }
             pause(POLL_INTERVAL);
-            match self.api.get(&job_path(&status.id)) {
+            match self.api.get(&path_of_id(WARM, &status.id)) {
                 Ok(newer) => (response, last_response) = (newer, Instant::now()),
                 Err(error) if last_response.elapsed() > UNREACHABLE_MAX => {
                     let id = status.id;
@@ -138,11 +145,6 @@ impl WarmArgs {
             }
         }
     }
-}
-
-fn job_path(id: &str) -> String {
-    let id: String = id.chars().filter(char::is_ascii_alphanumeric).collect();
-    format!("{WARM}/{id}")
 }
 
 fn state_label(state: WarmState) -> &'static str {
@@ -302,6 +304,6 @@ mod tests {
 
     #[test]
     fn a_job_id_is_sanitized_in_the_api_path() {
-        assert_eq!(job_path("19a5/../x?y"), "/v1/warm/19a5xy");
+        assert_eq!(path_of_id(WARM, "19a5/../x?y"), "/v1/warm/19a5xy");
     }
 }

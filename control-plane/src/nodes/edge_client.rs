@@ -47,20 +47,13 @@ impl EdgeClient {
         address: &str,
         connect_timeout: Duration,
     ) -> Result<EdgeConnection, String> {
-        self.connect_by(address, None, connect_timeout).await
+        self.connect_to(address, None, connect_timeout).await
     }
 
     /// Connects to `address`, and verifies that the node there is `peer`. Used for data that no other node may read.
+    ///
+    /// Without a `peer`, it accepts any member of the cluster, as [`Self::connect`] does.
     pub(crate) async fn connect_to(
-        &self,
-        address: &str,
-        peer: &LinkPeer,
-        connect_timeout: Duration,
-    ) -> Result<EdgeConnection, String> {
-        self.connect_by(address, Some(peer), connect_timeout).await
-    }
-
-    async fn connect_by(
         &self,
         address: &str,
         peer: Option<&LinkPeer>,

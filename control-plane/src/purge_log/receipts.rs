@@ -421,3 +421,15 @@ impl Receipts {
         state
     }
 }
+
+/// Counts the edges that have acknowledged a purge.
+pub(crate) fn acknowledged(status: &PurgeStatus) -> usize {
+    let is_done = |node: &&PurgeReceipt| node.state == PurgeState::Acknowledged;
+    status.nodes.iter().filter(is_done).count()
+}
+
+/// Checks whether a status has times. After a restart, a control plane knows which edges have acknowledged a purge,
+/// but not when.
+pub(crate) fn is_timed(status: &PurgeStatus) -> bool {
+    status.elapsed_ms > 0 || status.nodes.iter().any(|node| node.ms.is_some())
+}

@@ -222,7 +222,7 @@ impl Delivery {
         let at = at.ok_or("it is no longer in gossip")?;
         let mut connection = self
             .edges
-            .connect_to(&at, peer, CONNECT_TIMEOUT.get())
+            .connect_to(&at, Some(peer), CONNECT_TIMEOUT.get())
             .await?;
         let exchange = async {
             let request =

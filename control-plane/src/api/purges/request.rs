@@ -39,15 +39,15 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
             "given twice",
         ));
     }
-    let mut take = |name: &str| object.remove(name);
+
     let request = PurgeRequest {
-        site: field("site", take("site"))?,
-        urls: field("urls", take("urls"))?,
-        prefixes: field("prefixes", take("prefixes"))?,
-        tags: field("tags", take("tags"))?,
-        all: field("all", take("all"))?,
-        soft: field("soft", take("soft"))?,
-        wait: field("wait", take("wait"))?,
+        site: field(&mut object, "site")?,
+        urls: field(&mut object, "urls")?,
+        prefixes: field(&mut object, "prefixes")?,
+        tags: field(&mut object, "tags")?,
+        all: field(&mut object, "all")?,
+        soft: field(&mut object, "soft")?,
+        wait: field(&mut object, "wait")?,
     };
     match object.keys().next() {
         Some(other) => {
@@ -59,7 +59,11 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
     }
 }
 
-fn field<T: DeserializeOwned + Default>(name: &str, value: Option<Value>) -> Result<T, ApiError> {
+fn field<T: DeserializeOwned + Default>(
+    object: &mut Map<String, Value>,
+    name: &str,
+) -> Result<T, ApiError> {
+    let value = object.remove(name);
     if value == Some(Value::Null) {
         return Err(ApiError::invalid_field(name, "null; leave it out instead"));
     }

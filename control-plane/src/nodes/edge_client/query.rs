@@ -95,25 +95,21 @@ impl EdgeClient {
         address: &str,
         query: EdgeQuery<'_>,
     ) -> QueryResult {
-        let EdgeQuery {
-            target,
-            timeout: response_timeout,
-            bytes_max,
-        } = query;
         let connected = self.connect(address, CONNECT_TIMEOUT.get()).await;
         let mut connection = connected.map_err(QueryError::Unreachable)?;
         let exchange = async {
-            let response = self.get(&mut connection, node, target).await?;
+            let response = self.get(&mut connection, node, query.target).await?;
             let status = response.status();
-            let body = read_body(response.into_body(), bytes_max).await;
+            let body = read_body(response.into_body(), query.bytes_max).await;
             let body =
                 body.map_err(|error| format!("{address}: cannot read the response: {error}"))?;
             Ok::<_, String>((status, body))
         };
-        match timeout(response_timeout, exchange).await {
+        match timeout(query.timeout, exchange).await {
             Ok(result) => result.map_err(QueryError::NoResponse),
             Err(_) => Err(QueryError::NoResponse(format!(
-                "{address} did not respond within {response_timeout:?}"
+                "{address} did not respond within {:?}",
+                query.timeout
             ))),
         }
     }

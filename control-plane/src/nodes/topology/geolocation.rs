@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use settings::network::Network;
 use wire::Place;
 
+use crate::nodes::steer::rank::ClientLocation;
+
 /// Maximum number of configured networks: every lookup scans all of them.
 pub(crate) const NETWORKS_MAX: usize = 1_000;
 
@@ -56,6 +58,15 @@ impl AddressLocation {
     /// Returns the coordinates.
     pub(crate) fn point(&self) -> Option<GeoPoint> {
         self.location.as_ref().and_then(point_of)
+    }
+
+    /// Returns what ranking needs to know about a client at `address`, which has this location.
+    pub(crate) fn vantage(&self, address: IpAddr) -> ClientLocation<'_> {
+        ClientLocation {
+            point: self.point(),
+            region: &self.region,
+            is_public: !settings::network::is_private(address.to_canonical()),
+        }
     }
 
     /// Returns the source of the location, for metrics: `configured`, `city`, `country` or `unknown`.
