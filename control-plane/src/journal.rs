@@ -114,6 +114,12 @@ pub(crate) fn truncate_diff(mut diff: Vec<SiteDifference>) -> Vec<SiteDifference
         bytes <= DIFF_BYTES_MAX
     });
     let count = fitting.count();
+    keep_first(&mut diff, count);
+    diff
+}
+
+/// Keeps the first `count` differences, and adds one that says how many were dropped.
+pub(crate) fn keep_first(diff: &mut Vec<SiteDifference>, count: usize) {
     if count < diff.len() {
         let more = diff.len() - count;
         diff.truncate(count);
@@ -123,7 +129,6 @@ pub(crate) fn truncate_diff(mut diff: Vec<SiteDifference>) -> Vec<SiteDifference
             added: None,
         });
     }
-    diff
 }
 
 /// Adds a journal item with `entries` to `changes`, so that both are committed together. The entries are dropped if

@@ -467,6 +467,17 @@ pub(crate) async fn blocking<T: Send + 'static>(
     done.map_err(|error| StoreError::Failed(error.to_string()))
 }
 
+/// Queues an event for a watch, and returns whether the watch continues. The last slot is kept for a reset.
+fn deliver(events: &mpsc::Sender<WatchEvent>, event: WatchEvent) -> bool {
+    let is_last_slot = events.capacity() <= 1;
+    let event = if is_last_slot {
+        WatchEvent::Reset
+    } else {
+        event
+    };
+    events.try_send(event).is_ok() && !is_last_slot
+}
+
 /// Returns a key's family, including the slash. The store indexes recent changes by family.
 fn family(key: &str) -> &str {
     key.split_inclusive('/').next().unwrap_or_default()

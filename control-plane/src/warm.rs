@@ -213,8 +213,7 @@ impl Warming {
                 _ = ticks.tick() => self.save_all().await,
             }
             while work.try_join_next().is_some() {}
-            let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
-            for record in records {
+            for record in self.records() {
                 if record.is_running() && !std::mem::replace(&mut record.run().is_claimed, true) {
                     work.spawn(drive(record, topology.clone(), edges.clone()));
                 }
@@ -224,8 +223,7 @@ impl Warming {
 
     /// Saves all unsaved progress.
     pub(crate) async fn save_all(&self) {
-        let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
-        for record in records {
+        for record in self.records() {
             if let Err(error) = self.save(&record).await {
                 Condition::Write.occur("warming jobs", &error);
                 warn!(id = record.job.id, %error, "cannot save the progress of a warming job");
@@ -235,8 +233,7 @@ impl Warming {
 
     /// Rewrites the files of all jobs after they have disappeared.
     pub(crate) async fn rewrite_files(&self) -> io::Result<()> {
-        let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
-        for record in records {
+        for record in self.records() {
             // Write only the job file here; the next periodic save writes the job's progress file.
             record.run().is_unsaved = true;
             self.blocking(move |dir| write(dir, &job_file(&record.job.id), &record.job))
@@ -265,6 +262,10 @@ impl Warming {
         runtime::task::spawn_blocking(move || work(&dir))
             .await
             .map_err(io::Error::other)?
+    }
+
+    fn records(&self) -> Vec<Arc<Record>> {
+        locked(&self.0.jobs).values().cloned().collect()
     }
 
     fn record(&self, id: &str) -> Option<Arc<Record>> {

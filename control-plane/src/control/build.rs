@@ -237,13 +237,27 @@ impl Registries {
         if trust.has_replaced(&config.secret) {
             return Err(StartError::OutdatedSecret);
         }
-        let keyring = open_keyring(store, &files.data_dir, clock).await?;
+        let keyring = Keyring::open(store.clone(), clock.clone()).await;
+        let keyring = keyring.map_err(StartError::Tokens)?;
+        if let Err(error) = keyring.apply_reset(&files.data_dir).await {
+            // Startup continues: the admin token reset is retried in the background.
+            warn!(%error, "cannot apply the token reset yet");
+        }
         let open = || Certificates::open(store.clone(), config.secret.clone(), clock.clone());
         // The first snapshot that edges can pull must have the re-encrypted keys.
         open().await?.reseal_now().await;
         let certificates = open().await?;
         certificates.set_zone(&config.dns).await?;
-        let sites = open_sites(config, store, files.sites_version, clock).await?;
+        let parts = SitesParts {
+            store: store.clone(),
+            me: config.id.clone(),
+            configured: mem::take(&mut config.sites),
+            private: config.private_origins.clone(),
+            secret: config.secret.clone(),
+            version_before: files.sites_version,
+            clock: clock.clone(),
+        };
+        let sites = Sites::open(parts).await?;
         Ok(Self {
             trust,
             keyring,
@@ -298,39 +312,6 @@ impl Registries {
             ..NodeInfo::new(config.id.clone(), Role::Control)
         }
     }
-}
-
-/// Opens the site registry with the sites in the store and those in `config`, which are moved out of it.
-async fn open_sites(
-    config: &mut Config,
-    store: &Store,
-    version_before: u64,
-    clock: &Clock,
-) -> Result<Sites, StartError> {
-    let parts = SitesParts {
-        store: store.clone(),
-        me: config.id.clone(),
-        configured: mem::take(&mut config.sites),
-        private: config.private_origins.clone(),
-        secret: config.secret.clone(),
-        version_before,
-        clock: clock.clone(),
-    };
-    Ok(Sites::open(parts).await?)
-}
-
-async fn open_keyring(
-    store: &Store,
-    dir: &Arc<DataDir>,
-    clock: &Clock,
-) -> Result<Keyring, StartError> {
-    let keyring = Keyring::open(store.clone(), clock.clone()).await;
-    let keyring = keyring.map_err(StartError::Tokens)?;
-    if let Err(error) = keyring.apply_reset(dir).await {
-        // Startup continues: the admin token reset is retried in the background.
-        warn!(%error, "cannot apply the token reset yet");
-    }
-    Ok(keyring)
 }
 
 impl Listeners {

@@ -4,6 +4,8 @@ use serde_json::{Map, Value};
 use site::Site;
 use wire::SiteDifference;
 
+use crate::journal::keep_first;
+
 /// Maximum number of differences listed. The rest are only counted.
 pub(crate) const DIFFERENCES_MAX: usize = 200;
 /// Maximum size of a value in a difference, as JSON. Larger ones are replaced by their first bytes.
@@ -14,15 +16,7 @@ const VALUE_BYTES_MAX: usize = 1 << 10;
 pub(crate) fn between(before: Option<&Site>, after: Option<&Site>) -> Vec<SiteDifference> {
     let mut found = Vec::new();
     diff_objects("", &fields(before), &fields(after), &mut found);
-    if found.len() > DIFFERENCES_MAX {
-        let more = found.len() - DIFFERENCES_MAX;
-        found.truncate(DIFFERENCES_MAX);
-        found.push(SiteDifference {
-            field: format!("and {more} more"),
-            removed: None,
-            added: None,
-        });
-    }
+    keep_first(&mut found, DIFFERENCES_MAX);
     for one in &mut found {
         one.removed
             .iter_mut()

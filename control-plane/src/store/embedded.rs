@@ -22,7 +22,7 @@ use tracing::{error, info, warn};
 
 use self::database::{Database, Failure, file_check::FileState};
 use super::{
-    Change, CommitOutcome, Condition, Item, Page, StoreError, WATCH_QUEUE_MAX, WatchEvent,
+    Change, CommitOutcome, Condition, Item, Page, StoreError, WATCH_QUEUE_MAX, WatchEvent, deliver,
 };
 
 /// Size of the store thread's request queue. Callers wait when it is full.
@@ -442,13 +442,7 @@ impl Watcher {
         if changes.is_empty() {
             return !self.events.is_closed();
         }
-        let is_last_slot = self.events.capacity() <= 1;
-        let events = if is_last_slot {
-            WatchEvent::Reset
-        } else {
-            WatchEvent::Commit { revision, changes }
-        };
-        self.events.try_send(events).is_ok() && !is_last_slot
+        deliver(&self.events, WatchEvent::Commit { revision, changes })
     }
 }
 

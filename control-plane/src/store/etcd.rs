@@ -40,9 +40,7 @@ use self::{
     gateway::Gateway,
     maintenance::{Maintenance, WriteCounter},
     markers::{MarkedCommit, MarkerKeys},
-    messages::{
-        COMPACTION, Compaction, KeyValue, RANGE, Range, RangeResponse, TXN, Txn, TxnResponse,
-    },
+    messages::{COMPACTION, KeyValue, RANGE, Range, RangeResponse, TXN, Txn, TxnResponse},
     watch_task::WatchTask,
 };
 use super::{
@@ -426,7 +424,7 @@ impl Etcd {
 
     /// Compacts the history up to `revision`.
     async fn compact(&self, revision: u64) -> Result<(), GatewayError> {
-        let compaction = Compaction { revision };
+        let compaction = serde_json::json!({"revision": revision});
         match self.0.gateway.read(COMPACTION, &compaction).await {
             Ok(IgnoredAny) => Ok(()),
             // Another control plane has already compacted it.

@@ -37,7 +37,7 @@ use super::{
         parsed,
     },
     lines::JsonLines,
-    messages::{LOGIN, Login, LoginResponse},
+    messages::{LOGIN, LoginResponse},
 };
 use crate::store::json;
 
@@ -422,7 +422,7 @@ impl Gateway {
         name: &str,
         password: &str,
     ) -> Result<Option<HeaderValue>, Failure> {
-        let login = json(&Login { name, password });
+        let login = json(&serde_json::json!({"name": name, "password": password}));
         let response = self.send(member, LOGIN, login, None).await?;
         let status = response.status();
         let body = read_body(member, response)

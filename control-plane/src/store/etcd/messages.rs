@@ -206,20 +206,6 @@ pub(super) struct Event {
     pub(super) kv: KeyValue,
 }
 
-/// `POST` to [`COMPACTION`]
-#[derive(Debug, Serialize)]
-pub(super) struct Compaction {
-    /// The revision up to which the history is discarded.
-    pub(super) revision: u64,
-}
-
-/// `POST` to [`LOGIN`]
-#[derive(Debug, Serialize)]
-pub(super) struct Login<'a> {
-    pub(super) name: &'a str,
-    pub(super) password: &'a str,
-}
-
 #[derive(Debug, Deserialize)]
 pub(super) struct LoginResponse {
     pub(super) token: String,

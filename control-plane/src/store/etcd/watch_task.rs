@@ -17,7 +17,7 @@ use super::{
     lines::JsonLines,
     messages::{self, Events, WatchRequest},
 };
-use crate::store::{Change, WatchEvent, family};
+use crate::store::{Change, WatchEvent, deliver, family};
 
 /// Interval at which a watch is renewed from its last revision, which bounds the delay if a member vanishes. A renewal
 /// costs one request.
@@ -163,8 +163,9 @@ impl WatchTask {
                 .events
                 .last()
                 .map_or(0, |event| event.kv.mod_revision);
-            for watch_event in self.commits(events) {
-                if !self.send(watch_event) {
+            for (revision, changes) in self.commits(events) {
+                self.from = revision;
+                if !deliver(&self.events, WatchEvent::Commit { revision, changes }) {
                     return StreamEnd::Finished;
                 }
             }
@@ -198,7 +199,7 @@ impl WatchTask {
     }
 
     /// Groups events by commit. etcd reports all events of a revision together.
-    fn commits(&self, events: Events) -> Vec<WatchEvent> {
+    fn commits(&self, events: Events) -> Vec<(u64, Vec<Change>)> {
         let mut commits: Vec<(u64, Vec<Change>)> = Vec::new();
         for event in events.events {
             let revision = event.kv.mod_revision;
@@ -219,23 +220,6 @@ impl WatchTask {
                 _ => commits.push((revision, vec![change])),
             }
         }
-        let commits = commits.into_iter();
         commits
-            .map(|(revision, changes)| WatchEvent::Commit { revision, changes })
-            .collect()
-    }
-
-    /// Sends an event to the receiver. Returns false if the watch has ended.
-    fn send(&mut self, watch_event: WatchEvent) -> bool {
-        if let WatchEvent::Commit { revision, .. } = &watch_event {
-            self.from = *revision;
-        }
-        let is_last_place = self.events.capacity() <= 1;
-        let watch_event = if is_last_place {
-            WatchEvent::Reset
-        } else {
-            watch_event
-        };
-        self.events.try_send(watch_event).is_ok() && !is_last_place
     }
 }
