@@ -164,7 +164,7 @@ impl Certificates {
         .await
     }
 
-    /// Commits changes to other items than certificates, under a new version of the set, so that edges fetch it.
+    /// Commits changes to items other than certificates, under a new version of the set, so that edges fetch it.
     pub(crate) async fn change_items(
         &self,
         changes: Vec<Change>,

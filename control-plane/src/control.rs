@@ -120,7 +120,6 @@ impl Control {
         } = self;
         let membership = Arc::new(membership);
         let issuing = runtime::spawn(issuer(&app).run(stopping.clone()));
-
         let background = start_background(&app, topology, &membership, data_dir);
         info!(%http, %steer, gossip = %membership.address(), node = %app.config.id, "serving");
         let servers = listeners.serve(&app, &stopping);

@@ -171,7 +171,7 @@ impl Doctor {
     }
 }
 
-/// Returns how many seconds each wrong clock is ahead, from gossip and from the requests that were refused for their time.
+/// Returns how many seconds each wrong clock is ahead, from gossip and from refused requests.
 pub(crate) fn clock_offsets<'a>(
     nodes: impl Iterator<Item = &'a NodeStatus>,
     refused: &'a [ClockSkew],

@@ -206,8 +206,7 @@ fn purge(at: u64, by: &str, purge: &Purge) -> Entry {
 
 #[cfg(test)]
 mod tests {
-    use wire::PurgeReceipt;
-    use wire::PurgeState;
+    use wire::{PurgeReceipt, PurgeState};
 
     use super::*;
 

@@ -395,7 +395,6 @@ async fn admit_machine(
     if is_live(node) {
         return Err(name_taken(node, is_live));
     }
-
     let trust = app.trust.snapshot();
     let admitted = app
         .invitations
@@ -413,7 +412,6 @@ async fn admit_machine(
             return Err(ApiError::new(StatusCode::GONE, one.end_reason(state)));
         }
     }
-
     let admitted = join_settings(app, &topology, one.region, address);
     Ok(Json(AdmissionResponse {
         exchange: public,

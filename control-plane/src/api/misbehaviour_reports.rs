@@ -144,7 +144,6 @@ async fn investigate(
     let found = collect_evidence(&app, [&accuser, accused], &target).await;
     let trust = app.trust.snapshot();
     let topology = app.topology();
-
     let decision = decide(&Case {
         claimed: &claimed,
         fetched_ms: manifest.fetched_at,

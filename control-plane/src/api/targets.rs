@@ -68,7 +68,6 @@ async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Json<Vec<Value
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
     let own_address = own_address.unwrap_or_default();
-
     let own_machine = topology
         .node(&app.config.id)
         .filter(|_| is_loopback(own_address));

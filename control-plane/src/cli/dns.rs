@@ -90,7 +90,6 @@ fn status_text(status: &DnsStatus) -> String {
                     }
                 )
             };
-
             [
                 edge.id.to_string(),
                 edge.state.label().to_owned(),

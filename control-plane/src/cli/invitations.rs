@@ -92,7 +92,6 @@ fn invitations_table(list: &InvitationList, now_ms: u64) -> String {
     }
     let rows = list.invitations.iter().map(|one| {
         let names = one.admitted.iter().map(|one| one.node.as_str());
-
         [
             one.id.clone(),
             match one.state {

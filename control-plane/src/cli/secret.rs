@@ -165,8 +165,9 @@ fn text(status: &RotationStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use membership::node::NodeId;
     use std::collections::BTreeMap;
+
+    use membership::node::NodeId;
 
     use super::*;
 

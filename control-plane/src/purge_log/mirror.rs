@@ -117,13 +117,13 @@ impl Mirror for LogMirror {
     ) -> Result<WatchEvent, StoreError> {
         loop {
             tokio::select! {
-                            event = watch.next() => return Ok(event),
-                            Ok(()) = state.farthest_reported.changed() => {}
-                            Ok(()) = state.lost.changed() => {
-                                let lost = json(&*state.lost.borrow_and_update());
-            self.log.0.store.put(LOST_KEY, lost).await?;
-                            }
-                        }
+                event = watch.next() => return Ok(event),
+                Ok(()) = state.farthest_reported.changed() => {}
+                Ok(()) = state.lost.changed() => {
+                    let lost = json(&*state.lost.borrow_and_update());
+                    self.log.0.store.put(LOST_KEY, lost).await?;
+                }
+            }
             let farthest = state.farthest_reported.borrow_and_update().clone();
             let head = *self.log.0.head.borrow();
             if let Some((node, position)) = farthest.filter(|(_, position)| *position > head) {

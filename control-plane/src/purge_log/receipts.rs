@@ -190,7 +190,6 @@ impl Receipts {
             }
         }
         let newcomers = state.edges.newcomers();
-
         drop(state);
         self.notify();
         newcomers

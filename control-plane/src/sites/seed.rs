@@ -289,7 +289,6 @@ pub(super) async fn commit_records(
         records: Arc::new(records),
     };
     let mut after = after.compile(private, Arc::default()).await?;
-
     // Pruning one version from each site's history is enough, because a startup adds at most one.
     let mut changes = changes_of_all(store, &updates, 1).await?;
     changes.push(

@@ -185,7 +185,6 @@ impl Etcd {
         let end = messages::range_end(&self.key(prefix));
         let mut page = Page::default();
         let mut builder = PageBuilder::new(limit);
-
         loop {
             let range = Range {
                 range_end: end.clone(),

@@ -39,7 +39,6 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
             "given twice",
         ));
     }
-
     let request = PurgeRequest {
         site: field(&mut object, "site")?,
         urls: field(&mut object, "urls")?,

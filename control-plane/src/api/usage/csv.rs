@@ -26,7 +26,6 @@ const COLUMNS: [&str; 10] = [
 pub(super) fn table(report: &UsageResponse, listing: Option<Listing>) -> String {
     let mut text = String::new();
     row(&mut text, COLUMNS.map(str::to_owned));
-
     let of_site = report.site.as_deref().map_or_else(String::new, site_name);
     let of_node = report
         .node

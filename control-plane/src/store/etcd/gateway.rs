@@ -310,7 +310,7 @@ impl Gateway {
     }
 
     /// Tries the preferred member, then the next one after each short wait, until one responds. With `is_idempotent`,
-    /// several members may execute the request. With `whole`, waits for the complete response body.
+    /// several members may execute the request. `attempt` sends it to the member with an index.
     async fn send_with_failover<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         is_idempotent: bool,
