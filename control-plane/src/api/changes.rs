@@ -50,10 +50,12 @@ pub(super) fn routes() -> Vec<Route> {
             .id("changes")
             .summary("Lists changes, newest first: sites, purges, certificates, edges that joined or left, and (for \
                  administrators) tokens.")
-            .query("before", Values::From(0), "Return only entries before this time, in Unix milliseconds. For the next page, pass the time of the \
-                 last entry.")
+            .query("before", Values::From(0),
+                "Return only entries before this time, in Unix milliseconds. For the next page, pass the time of the last \
+                 entry.")
             .query("site", Values::Text, "Return only entries about this site, including its whole history.")
-            .query("limit", Values::UpTo(LIMIT_MAX), "Maximum number of entries; 100 by default. Entries with the same time are never split across pages.")
+            .query("limit", Values::UpTo(LIMIT_MAX),
+                "Maximum number of entries; 100 by default. Entries with the same time are never split across pages.")
             .returns::<Vec<Entry>>(200, "The changes.")
             .errors(&[400, 503]),
     ]

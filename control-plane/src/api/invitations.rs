@@ -85,7 +85,8 @@ pub(super) fn routes() -> Vec<Route> {
                  and response.")
             .takes::<Admission>(REQUEST_BYTES_MAX)
             .returns::<AdmissionResponse>(200, "The machine is admitted.")
-            .returns::<ErrorResponse>(410, "The invitation is no longer valid. `error` says since when, and which machine used it.")
+            .returns::<ErrorResponse>(410,
+                "The invitation is no longer valid. `error` says since when, and which machine used it.")
             .errors(&[400, 404, 409, 413, 429, 503]),
     ];
     labelled("invitations", routes)

@@ -25,7 +25,8 @@ const ERRORS: [(u16, &str); 13] = [
     (401, "The token is missing, unknown or expired."),
     (
         403,
-        "The token lacks the required role or site; or no tokens exist yet and the request is not from the control plane's machine; or a browser sent a change without `X-CDN-Room: 1`.",
+        "The token lacks the required role or site; or no tokens exist yet and the request is not from the control plane's machine; \
+         or a browser sent a change without `X-CDN-Room: 1`.",
     ),
     (404, "Not found."),
     (409, "The change conflicts with the current state."),

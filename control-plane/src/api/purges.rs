@@ -54,10 +54,13 @@ pub(super) fn routes() -> Vec<Route> {
             .id("purgeLog")
             .summary("Returns a page of the purge log, oldest first.")
             .query("after", Values::From(0), "Return only records after this sequence number.")
-            .query("last", Values::UpTo(PURGE_PAGE_MAX), "Return only this many of the latest records. Cannot be combined with `log`, `after` or `limit`.")
-            .query("receipts", Values::Flag, "With `last` (at most 100): return the purges with each edge's receipt, newest first.")
-            .query("log", Values::From(0), "The ID of the log that the client knows. If the current log has another ID, the response starts at \
-                 its beginning.")
+            .query("last", Values::UpTo(PURGE_PAGE_MAX),
+                "Return only this many of the latest records. Cannot be combined with `log`, `after` or `limit`.")
+            .query("receipts", Values::Flag,
+                "With `last` (at most 100): return the purges with each edge's receipt, newest first.")
+            .query("log", Values::From(0),
+                "The ID of the log that the client knows. If the current log has another ID, the response starts at its \
+                 beginning.")
             .query("limit", Values::UpTo(PURGE_PAGE_MAX), "Maximum number of records.")
             .responds(200, "The records. The response has a MAC unless it contains receipts.")
             .with(JSON, page_schema)

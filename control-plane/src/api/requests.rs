@@ -50,13 +50,15 @@ pub(super) fn routes() -> Vec<Route> {
             .query("site", Values::Text, "Only this site.")
             .query("status", Values::Text, "Only this status or range: `403`, `5xx`, `400-499`.")
             .query("rule", Values::From(1), "Only requests that the access rule with this number has refused.")
-            .query("cache", Values::OneOf(&["uncached", "hit", "stale", "revalidated", "miss", "collapsed", "pass", "error", "aborted"]), "Only this cache result; `uncached` is every GET or HEAD that was fetched.")
+            .query("cache", Values::OneOf(&["uncached", "hit", "stale", "revalidated", "miss", "collapsed", "pass", "error", "aborted"]),
+                "Only this cache result; `uncached` is every GET or HEAD that was fetched.")
             .query("path", Values::Text, "Only URLs that contain this text.")
             .query("agent", Values::Text, "Only agents that contain this text, in any case.")
             .query("address", Values::Text, "Only clients with this address, or in this network.")
             .query("country", Values::Text, "Only clients in this country; `??` for unknown.")
             .query("since", Values::Text, "Only requests of this last period, such as `10m`.")
-            .query("by", Values::OneOf(&["site", "status", "rule", "cache", "path", "agent", "address", "country"]), "Group the requests.")
+            .query("by", Values::OneOf(&["site", "status", "rule", "cache", "path", "agent", "address", "country"]),
+                "Group the requests.")
             .query("slowest", Values::Flag, "Sort by the time to the first byte; groups by their total time.")
             .query("limit", Values::UpTo(REQUEST_ROWS_MAX), "Maximum number of rows; 50 by default.")
             .returns::<RecentRequests>(200, "The newest requests, or the largest groups.")

@@ -88,8 +88,10 @@ pub(super) fn reading_routes() -> Vec<Route> {
             .id("sites")
             .summary("Lists all sites, with the version of the site set.")
             .header(IF_CHANGED)
-            .query("keys", Values::From(1), "Omit site keys that are newer than this generation. Nodes send the newest generation that they know.")
-            .query("brief", Values::Flag, "Return only names, hosts, and the author and time of the last change. The response has no ETag or MAC.")
+            .query("keys", Values::From(1),
+                "Omit site keys that are newer than this generation. Nodes send the newest generation that they know.")
+            .query("brief", Values::Flag,
+                "Return only names, hosts, and the author and time of the last change. The response has no ETag or MAC.")
             .responds(200, "The sites.")
             .with(JSON, list_schema)
             .responds(304, "Not modified.")

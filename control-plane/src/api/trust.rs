@@ -255,7 +255,8 @@ fn has_other_control_planes(app: &App) -> bool {
     others.any(|node| node.role == Role::Control) || app.trust.has_moved_on(&app.config.secret)
 }
 
-/// Finds a node that is alive, was recently alive, is a known edge, or is revoked or quarantined. `hint` is appended to the error.
+/// Finds a node that is alive, was recently alive, is a known edge, or is revoked or quarantined. `hint` is
+/// appended to the error.
 fn find_node(app: &App, id: &str, hint: &str) -> Result<NodeId, ApiError> {
     let topology = app.topology();
     let trust = app.trust.snapshot();

@@ -49,13 +49,17 @@ pub(super) fn routes() -> Vec<Route> {
             .label("usage")
             .id("usage")
             .summary("Returns traffic by day, hour or minute, by site, and by edge. Days and months are in UTC.")
-            .query("site", Values::Text, "The site; all sites by default. An empty value selects requests for hosts without a site.")
+            .query("site", Values::Text,
+                "The site; all sites by default. An empty value selects requests for hosts without a site.")
             .query("node", NODE_ID, "The edge. Cannot be combined with `site`.")
-            .query("month", Values::Matching("^[0-9]{4}-[0-9]{2}$"), "The month. Defaults to the current month, or to the last day with `by=minute`.")
-            .query("from", Values::Text, "The start of the period, instead of `month`: a date such as 2026-12-18, or Unix milliseconds.")
+            .query("month", Values::Matching("^[0-9]{4}-[0-9]{2}$"),
+                "The month. Defaults to the current month, or to the last day with `by=minute`.")
+            .query("from", Values::Text,
+                "The start of the period, instead of `month`: a date such as 2026-12-18, or Unix milliseconds.")
             .query("to", Values::Text, "The end of the period; now by default.")
-            .query("by", Values::OneOf(&["day", "hour", "minute", "site", "node"]), "The granularity: minutes (of the last day), hours (of the last month), or days. For CSV it selects \
-                 the rows, which can also be sites (`site`) or edges (`node`).")
+            .query("by", Values::OneOf(&["day", "hour", "minute", "site", "node"]),
+                "The granularity: minutes (of the last day), hours (of the last month), or days. For CSV it selects the rows, \
+                 which can also be sites (`site`) or edges (`node`).")
             .query("format", Values::OneOf(&["json", "csv"]), "The response format. `Accept: text/csv` also selects CSV.")
             .returns::<UsageResponse>(200, "The traffic.")
             .with("text/csv", text)
@@ -64,9 +68,11 @@ pub(super) fn routes() -> Vec<Route> {
             .label("usage")
             .id("top")
             .summary("Returns the top URLs, referrers, countries and errors, and the traffic of the last minute.")
-            .query("site", Values::Text, "The site; all sites by default. An empty value selects requests for hosts without a site.")
+            .query("site", Values::Text,
+                "The site; all sites by default. An empty value selects requests for hosts without a site.")
             .query("node", NODE_ID, "The edge. Cannot be combined with `site`.")
-            .query("minutes", Values::UpTo(TOP_MINUTES_MAX as usize), "The number of minutes that the lists cover; 60 by default.")
+            .query("minutes", Values::UpTo(TOP_MINUTES_MAX as usize),
+                "The number of minutes that the lists cover; 60 by default.")
             .returns::<TopResponse>(200, "The lists and the traffic.")
             .errors(&[400, 404, 500]),
         Route::new(Method::POST, SUMMARIES, receive, Permission::Node)

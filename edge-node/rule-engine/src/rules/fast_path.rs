@@ -7,6 +7,7 @@ use site::{
 
 /// Checks whether `site` has no rules that depend on the request. The pattern has no `..`, so a new site setting does not
 /// compile until it is added to one of the groups.
+#[expect(clippy::too_many_lines, reason = "one line per key")]
 pub(super) fn is_plain(site: &Site) -> bool {
     let Site {
         // These settings depend on the path, the headers or the address of a request.
@@ -84,9 +85,14 @@ pub(super) fn is_plain(site: &Site) -> bool {
         && rule.is_empty()
         && access.is_empty()
         && takedown.is_empty()
-        && (preset, redirects, cors, maintenance, develop_until_ms)
-            == (&None, &None, &None, &None, &None)
-        && (rewrite, index, fallback) == (&None, &None, &None)
+        && preset.is_none()
+        && redirects.is_none()
+        && cors.is_none()
+        && maintenance.is_none()
+        && develop_until_ms.is_none()
+        && rewrite.is_none()
+        && index.is_none()
+        && fallback.is_none()
         && headers.is_empty()
         && request_headers.is_empty()
         && errors.is_empty()
