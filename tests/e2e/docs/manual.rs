@@ -215,7 +215,7 @@ fn every_link_of_the_manual_leads_to_a_file_and_a_heading() {
 fn messages() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut files = Vec::new();
-    for part in ["edge-node", "control-plane", "cluster"] {
+    for part in ["edge-node", "control-plane", "common"] {
         sources(&root.join(part), &mut files);
     }
     let mut all = String::new();
