@@ -120,7 +120,8 @@ struct ServeArgs {
         ignore_case = true,
         hide_possible_values = true
     )]
-    #[arg(value_parser = PossibleValuesParser::new(PRESETS).try_map(|name| name.parse::<Preset>()))]
+    #[arg(value_parser = PossibleValuesParser::new(Preset::ALL.map(Preset::label))
+        .try_map(|name| name.parse::<Preset>()))]
     preset: Option<Preset>,
     #[command(flatten)]
     timeouts: TimeoutArgs,
@@ -168,8 +169,6 @@ struct ServeArgs {
     take_over: bool,
 }
 
-/// The names that shells complete after `--preset`.
-const PRESETS: [&str; 5] = ["static", "wordpress", "nextjs", "apt", "app"];
 /// Prefix of the environment variables that are settings.
 const ENV_PREFIX: &str = "EDGE_";
 /// The configuration file of the packages.

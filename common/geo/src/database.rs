@@ -12,7 +12,7 @@ use std::{
 };
 
 use maxminddb::{Reader, WithinOptions};
-use runtime::{clock::utc, process::memory::read_constant, sync::locked};
+use runtime::{clock::utc, label, process::memory::read_constant, sync::locked};
 use serde::de::IgnoredAny;
 
 use super::{GeoPoint, archive::unpacked, record::Record};
@@ -52,22 +52,13 @@ pub struct GeoLocation {
     pub source: Source,
 }
 
-/// The precision of a location.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
-    /// The database's own coordinates for the address.
-    City,
-    /// The centre of the country, because the database has no coordinates.
-    Country,
-}
-
-impl Source {
-    /// Returns the name used in `wire::Place::source`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::City => "city",
-            Self::Country => "country",
-        }
+label! {
+    /// The precision of a location.
+    pub enum Source {
+        /// The database's own coordinates for the address.
+        City = "city",
+        /// The centre of the country, because the database has no coordinates.
+        Country = "country",
     }
 }
 

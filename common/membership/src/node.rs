@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr, sync::Arc};
 use crypto::identity::PublicKey;
 use geo::GeoPoint;
 use purge::Position;
+use runtime::label;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, bad};
@@ -94,30 +95,34 @@ impl From<NodeId> for String {
     }
 }
 
-/// The role of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub enum Role {
-    /// Serves clients and peers from its cache.
-    Edge,
-    /// Distributes sites and purges, and ranks nodes; serves no content.
-    Control,
+label! {
+    /// The role of a node.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schemars(inline)]
+    pub enum Role {
+        /// Serves clients and peers from its cache.
+        Edge = "edge",
+        /// Distributes sites and purges, and ranks nodes; serves no content.
+        Control = "control",
+    }
 }
 
-/// The lifecycle phase of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub enum Phase {
-    /// Running, but not yet able to serve all sites.
-    Starting,
-    /// Serving.
-    Ready,
-    /// Finishing its requests and getting no new ones. The node is about to exit, unless it is
-    /// [drained](NodeInfo::drained).
-    #[schemars(description = "Finishing its requests, and getting no new ones.")]
-    Draining,
+label! {
+    /// The lifecycle phase of a node.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schemars(inline)]
+    pub enum Phase {
+        /// Running, but not yet able to serve all sites.
+        Starting = "starting",
+        /// Serving.
+        Ready = "ready",
+        /// Finishing its requests and getting no new ones. The node is about to exit, unless it is
+        /// [drained](NodeInfo::drained).
+        #[schemars(description = "Finishing its requests, and getting no new ones.")]
+        Draining = "draining",
+    }
 }
 
 /// The load of a node over its last gossip interval.

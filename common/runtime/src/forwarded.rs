@@ -7,36 +7,29 @@
 //! Address, scheme, host and port are read independently. `X-Forwarded-…` takes precedence over `Forwarded`, because
 //! most proxies set the `X-` headers and pass a visitor's `Forwarded` through unchecked.
 
-use std::{
-    fmt,
-    net::{IpAddr, SocketAddr},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use http::HeaderMap;
 use settings::network::Network;
 
+use crate::label;
+
 /// Maximum number of proxy hops read from the headers. A longer list indicates a loop.
 const PROXIES_MAX: usize = 16;
 
-/// The scheme of a visitor's URL.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Scheme {
-    /// Plain HTTP.
-    #[default]
-    Http,
-    /// HTTPS.
-    Https,
+label! {
+    /// The scheme of a visitor's URL.
+    #[derive(Default, Hash)]
+    pub enum Scheme {
+        /// Plain HTTP.
+        #[default]
+        Http = "http",
+        /// HTTPS.
+        Https = "https",
+    }
 }
 
 impl Scheme {
-    /// Returns the scheme as written in URLs.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Https => "https",
-        }
-    }
-
     /// Returns the scheme's default port.
     pub const fn default_port(self) -> u16 {
         match self {
@@ -55,12 +48,6 @@ impl Scheme {
         } else {
             None
         }
-    }
-}
-
-impl fmt::Display for Scheme {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 
@@ -258,7 +245,7 @@ mod tests {
             headers.append(name, value.parse().unwrap());
         }
         let visitor = read(peer.parse().unwrap(), &headers, &trusted);
-        let scheme = visitor.scheme.map_or("-", Scheme::as_str);
+        let scheme = visitor.scheme.map_or("-", Scheme::label);
         let port = visitor
             .port
             .map_or_else(|| "-".to_owned(), |port| port.to_string());

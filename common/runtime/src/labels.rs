@@ -1,31 +1,39 @@
-//! Enums whose variants have a fixed text, for metric labels, logs and headers.
+//! Fixed texts for the variants of an enum, and for types that cannot be printed.
 
-/// Declares an enum whose variants each have a text for metrics, logs and headers.
+/// Declares an enum whose variants each have a text for metrics, logs and headers. `Display` prints that text.
 #[macro_export]
-macro_rules! worded {
-    ($(#[$about:meta])* $vis:vis enum $name:ident { $($(#[$doc:meta])* $variant:ident = $text:literal,)* }) => {
+macro_rules! label {
+    ($(#[$about:meta])* $vis:vis enum $name:ident { $($(#[$doc:meta])* $variant:ident = $text:expr,)* }) => {
         $(#[$about])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         $vis enum $name { $($(#[$doc])* $variant,)* }
 
         impl $name {
+            /// All variants, in order.
+            $vis const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
+
             /// Returns the variant's text.
-            $vis fn label(self) -> &'static str {
+            $vis const fn label(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(self.label())
             }
         }
     };
 }
 
-/// Declares an enum as `worded!` does, and adds a list of all its variants.
+/// Implements `Debug` for the given types, printing only the type name.
 #[macro_export]
-macro_rules! label {
-    ($(#[$about:meta])* $vis:vis enum $name:ident { $($(#[$doc:meta])* $variant:ident = $text:literal,)* }) => {
-        $crate::worded! { $(#[$about])* $vis enum $name { $($(#[$doc])* $variant = $text,)* } }
-
-        impl $name {
-            /// All variants.
-            $vis const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
+macro_rules! debug_by_name {
+    ($($name:ident),+) => {$(
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(stringify!($name))
+            }
         }
-    };
+    )+};
 }

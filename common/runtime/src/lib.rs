@@ -15,7 +15,6 @@ pub mod causes;
 pub mod clients;
 pub mod clock;
 pub mod conditions;
-mod debug;
 pub mod forwarded;
 mod labels;
 pub mod log_limit;

@@ -1,7 +1,6 @@
 //! Settings for which responses edges compress. No I/O.
 
-use std::fmt;
-
+use runtime::label;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Bytes;
@@ -48,36 +47,18 @@ const DEFAULT_TYPES: [&str; 30] = [
     "text/*",
 ];
 
-/// A content coding (RFC 9110 §8.4.1) that an edge can produce.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub enum Coding {
-    /// Brotli (RFC 7932).
-    Br,
-    /// Zstandard (RFC 8878).
-    Zstd,
-    /// Gzip (RFC 1952).
-    Gzip,
-}
-
-impl Coding {
-    /// All codings, best compression first.
-    pub const ALL: [Self; 3] = [Self::Br, Self::Zstd, Self::Gzip];
-
-    /// Returns the name used in `Accept-Encoding` and `Content-Encoding`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Br => "br",
-            Self::Zstd => "zstd",
-            Self::Gzip => "gzip",
-        }
-    }
-}
-
-impl fmt::Display for Coding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+label! {
+    /// A content coding (RFC 9110 §8.4.1) that an edge can produce, best compression first.
+    #[derive(Hash, Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schemars(inline)]
+    pub enum Coding {
+        /// Brotli (RFC 7932).
+        Br = "br",
+        /// Zstandard (RFC 8878).
+        Zstd = "zstd",
+        /// Gzip (RFC 1952).
+        Gzip = "gzip",
     }
 }
 

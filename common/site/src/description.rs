@@ -407,7 +407,7 @@ impl Site {
 
 impl Compression {
     fn describe(&self) -> String {
-        let codings: Vec<_> = self.codings().iter().map(|coding| coding.name()).collect();
+        let codings: Vec<_> = self.codings().iter().map(|coding| coding.label()).collect();
         if codings.is_empty() {
             return "edge compression is off; responses that the origin compresses are passed through"
                 .to_owned();

@@ -1,7 +1,7 @@
 //! Requests and responses about certificates.
 
 use membership::node::NodeId;
-use runtime::debug_by_name;
+use runtime::{debug_by_name, label};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -171,23 +171,25 @@ pub struct CertificateStatus {
     pub chain: Option<String>,
 }
 
-/// The state of a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[schemars(inline)]
-pub enum CertificateState {
-    /// Valid.
-    Valid,
-    /// Valid, but more than half of the renewal period has passed.
-    Ending,
-    /// Expired.
-    Expired,
-    /// Not issued yet: the order is in progress or queued.
-    Ordering,
-    /// Not issued, and the last attempt failed.
-    Failed,
-    /// The certificate cannot be obtained this way; `advice` suggests an alternative.
-    Impossible,
+label! {
+    /// The state of a certificate.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[schemars(inline)]
+    pub enum CertificateState {
+        /// Valid.
+        Valid = "valid",
+        /// Valid, but more than half of the renewal period has passed.
+        Ending = "ending",
+        /// Expired.
+        Expired = "expired",
+        /// Not issued yet: the order is in progress or queued.
+        Ordering = "ordering",
+        /// Not issued, and the last attempt failed.
+        Failed = "failed",
+        /// The certificate cannot be obtained this way; `advice` suggests an alternative.
+        Impossible = "cannot",
+    }
 }
 
 /// The body of `PUT /v1/certificates/{name}`.

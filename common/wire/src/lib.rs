@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 
 use membership::node::{Load, NodeId, Phase, Role};
 use purge::{Position, Record, Scope};
+use runtime::label;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use site::SiteSet;
@@ -460,32 +461,20 @@ pub enum WarmResult {
     },
 }
 
-/// The source of a prefetched object.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "snake_case")]
-#[schemars(inline)]
-pub enum WarmSource {
-    /// The object was already cached.
-    Stored,
-    /// Another edge that had the object.
-    Peer,
-    /// The key's shield, which fetched the object.
-    Home,
-    /// The origin.
-    Origin,
-}
-
-impl WarmSource {
-    /// Returns the name used in JSON.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Stored => "stored",
-            Self::Peer => "peer",
-            Self::Home => "home",
-            Self::Origin => "origin",
-        }
+label! {
+    /// The source of a prefetched object.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[schemars(inline)]
+    pub enum WarmSource {
+        /// The object was already cached.
+        Stored = "stored",
+        /// Another edge that had the object.
+        Peer = "peer",
+        /// The key's shield, which fetched the object.
+        Home = "home",
+        /// The origin.
+        Origin = "origin",
     }
 }
 
@@ -535,19 +524,21 @@ pub struct WarmStatus {
     pub nodes: Vec<WarmNode>,
 }
 
-/// The state of a warming job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[schemars(inline)]
-pub enum WarmState {
-    /// The job is in progress.
-    Running,
-    /// Every node has tried every URL; some may have failed.
-    Done,
-    /// The operator cancelled the job.
-    Cancelled,
-    /// The job timed out.
-    Expired,
+label! {
+    /// The state of a warming job.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[schemars(inline)]
+    pub enum WarmState {
+        /// The job is in progress.
+        Running = "running",
+        /// Every node has tried every URL; some may have failed.
+        Done = "done",
+        /// The operator cancelled the job.
+        Cancelled = "cancelled",
+        /// The job timed out.
+        Expired = "expired",
+    }
 }
 
 /// One node's progress on a job.
@@ -736,19 +727,21 @@ pub struct PurgeReceipt {
     pub reason: Option<String>,
 }
 
-/// The state of a purge at one edge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[schemars(inline)]
-pub enum PurgeState {
-    /// The purge was sent, but the edge has not responded yet.
-    Pending,
-    /// The edge no longer serves the purged objects.
-    Acknowledged,
-    /// The edge is reachable, but did not acknowledge before the timeout.
-    Late,
-    /// The edge is unreachable, or shares its ID with another node. It applies the purge before it is ready again.
-    Unreachable,
+label! {
+    /// The state of a purge at one edge.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[schemars(inline)]
+    pub enum PurgeState {
+        /// The purge was sent, but the edge has not responded yet.
+        Pending = "pending",
+        /// The edge no longer serves the purged objects.
+        Acknowledged = "acknowledged",
+        /// The edge is reachable, but did not acknowledge before the timeout.
+        Late = "late",
+        /// The edge is unreachable, or shares its ID with another node. It applies the purge before it is ready again.
+        Unreachable = "unreachable",
+    }
 }
 
 /// The body of every error response. The control room in a browser gets it with status 200, and the real status in the

@@ -15,9 +15,9 @@
 
 mod requests;
 
-use std::{collections::HashMap, fmt, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
-use runtime::debug_by_name;
+use runtime::{debug_by_name, label};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -44,45 +44,29 @@ const ID_BYTES: usize = 6;
 const SECRET_BYTES: usize = 32;
 const HASH_CONTEXT: &str = "geo cdn 2025 api token v1";
 
-/// The rights of a token.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema, clap::ValueEnum,
-)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
-    /// Permission to do everything.
-    Admin,
-    /// Permission to purge the token's sites, and to read the receipts.
-    Purge,
-    /// Read access to sites, nodes, purges and jobs.
-    Read,
-    /// Permission to upload and delete the token's certificates, and those that its sites use.
-    Certificates,
+label! {
+    /// The rights of a token.
+    #[derive(Hash, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
+    #[serde(rename_all = "lowercase")]
+    pub(crate) enum Role {
+        /// Permission to do everything.
+        Admin = "admin",
+        /// Permission to purge the token's sites, and to read the receipts.
+        Purge = "purge",
+        /// Read access to sites, nodes, purges and jobs.
+        Read = "read",
+        /// Permission to upload and delete the token's certificates, and those that its sites use.
+        Certificates = "certificates",
+    }
 }
 
 impl Role {
-    /// Returns the role's name, as used in JSON and on the command line.
-    pub(crate) fn label(self) -> &'static str {
-        match self {
-            Self::Admin => "admin",
-            Self::Purge => "purge",
-            Self::Read => "read",
-            Self::Certificates => "certificates",
-        }
-    }
-
     /// Checks whether the role is unknown to the first preview release.
     pub(crate) fn is_newer(self) -> bool {
         match self {
             Self::Admin | Self::Purge | Self::Read => false,
             Self::Certificates => true,
         }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.label())
     }
 }
 

@@ -20,7 +20,10 @@ use certificate::{
     acme::{ACME_CHALLENGE_PATH, acme_challenge_response},
     names::AUTO,
 };
-use runtime::forwarded::{self, Scheme};
+use runtime::{
+    forwarded::{self, Scheme},
+    label,
+};
 use site::normal_host;
 use tracing::debug;
 use wire::{RankedEdge, visit};
@@ -132,8 +135,8 @@ fn redirect(
     let location = steer::location(base, &selected.host, path);
     let text = format!("see {location}\n");
     let location = HeaderValue::try_from(location).map_err(|_| SteeringError::BadHost)?;
-    app.metrics.steered(&edge.id, reason.as_str());
-    debug!(edge = %edge.id, site = selected.site.name, reason = reason.as_str(), "client steered");
+    app.metrics.steered(&edge.id, reason.label());
+    debug!(edge = %edge.id, site = selected.site.name, reason = reason.label(), "client steered");
     Ok((StatusCode::TEMPORARY_REDIRECT, [(LOCATION, location)], text).into_response())
 }
 
@@ -157,31 +160,19 @@ fn host_of<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
     (!authority.host().is_empty() && !host.contains('@')).then_some(host)
 }
 
-/// The reason why a client is not redirected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SteeringError {
-    /// The request has no valid host.
-    BadHost,
-    UnknownHost,
-    NoSites,
-    /// No edge is ready, or none serves HTTPS where that is needed.
-    NoEdge,
-    /// Edges are ready, but none has a URL that would identify the requested site.
-    NoName,
-    /// The site refuses plain HTTP.
-    PlainHttp,
-}
-
-impl SteeringError {
-    fn label(self) -> &'static str {
-        match self {
-            Self::BadHost => "bad-host",
-            Self::UnknownHost => "unknown-host",
-            Self::NoSites => "no-sites",
-            Self::NoEdge => "no-edge",
-            Self::NoName => NO_NAME,
-            Self::PlainHttp => "plain-http",
-        }
+label! {
+    /// The reason why a client is not redirected.
+    enum SteeringError {
+        /// The request has no valid host.
+        BadHost = "bad-host",
+        UnknownHost = "unknown-host",
+        NoSites = "no-sites",
+        /// No edge is ready, or none serves HTTPS where that is needed.
+        NoEdge = "no-edge",
+        /// Edges are ready, but none has a URL that would identify the requested site.
+        NoName = NO_NAME,
+        /// The site refuses plain HTTP.
+        PlainHttp = "plain-http",
     }
 }
 

@@ -12,8 +12,7 @@ use certificate::PEM_BYTES_MAX;
 use clap::{Args, Subcommand};
 use settings::text;
 use wire::{
-    CERTIFICATES, CertificatePut, CertificatePutResponse, CertificateState, CertificateStatus,
-    CertificatesResponse,
+    CERTIFICATES, CertificatePut, CertificatePutResponse, CertificateStatus, CertificatesResponse,
 };
 
 use super::{
@@ -154,17 +153,6 @@ fn show(api: &Api, response: &Bytes, what: &str) -> anyhow::Result<()> {
     })
 }
 
-fn state(state: CertificateState) -> &'static str {
-    match state {
-        CertificateState::Valid => "valid",
-        CertificateState::Ending => "ending",
-        CertificateState::Expired => "expired",
-        CertificateState::Ordering => "ordering",
-        CertificateState::Failed => "failed",
-        CertificateState::Impossible => "cannot",
-    }
-}
-
 fn list(response: &CertificatesResponse, now_ms: u64) -> String {
     if response.certificates.is_empty() {
         return "no certificates: set `tls = \"auto\"` in a site, or upload one with `control-plane certificates put`\n"
@@ -179,7 +167,7 @@ fn list(response: &CertificatesResponse, now_ms: u64) -> String {
         let edges = one.served_by.len() + one.missing_at.len();
         [
             one.id.clone(),
-            state(one.state).to_owned(),
+            one.state.to_string(),
             one.sites.join(" "),
             format!("{} of {edges}", one.served_by.len()),
             match one.not_after {
@@ -256,7 +244,7 @@ fn details(one: &CertificateStatus, now_ms: u64) -> String {
         }
     };
     let lines = [
-        ("state", Some(state(one.state).to_owned())),
+        ("state", Some(one.state.to_string())),
         ("for", Some(one.names.join(", "))),
         ("sites", Some(one.sites.join(", "))),
         ("issuer", one.issuer.clone()),
@@ -281,6 +269,8 @@ fn details(one: &CertificateStatus, now_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use wire::CertificateState;
+
     use super::*;
     use crate::cli::tests::assert_fits;
 

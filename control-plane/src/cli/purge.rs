@@ -305,20 +305,11 @@ fn purge_path(seq: u64) -> String {
     format!("{PURGES}/{seq}")
 }
 
-fn state_label(state: PurgeState) -> &'static str {
-    match state {
-        PurgeState::Pending => "pending",
-        PurgeState::Acknowledged => "acknowledged",
-        PurgeState::Late => "late",
-        PurgeState::Unreachable => "unreachable",
-    }
-}
-
 fn status_text(status: &PurgeStatus) -> String {
     let rows = status.nodes.iter().map(|node| {
         [
             node.node.to_string(),
-            state_label(node.state).to_owned(),
+            node.state.to_string(),
             node.ms.map_or_else(String::new, |ms| ms.to_string()),
         ]
     });

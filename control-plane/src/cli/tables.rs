@@ -1,6 +1,5 @@
 //! Human-readable tables that fit 80 columns, however long the node names are.
 
-use membership::node::{Phase, Role};
 use wire::{EdgesResponse, LinkKind, NodeStatus, NodesResponse, PeersResponse, Place};
 
 use crate::doctor::clock_offsets;
@@ -9,14 +8,14 @@ pub(super) fn nodes_table(response: &NodesResponse) -> String {
     let rows = response.nodes.iter().map(|node| {
         [
             node.id.to_string(),
-            role(node).to_owned(),
+            node.role.to_string(),
             match (node.alive, node.clock_ahead_s) {
                 _ if response.revoked.iter().any(|one| one.node == node.id) => "revoked",
                 _ if response.quarantined.iter().any(|one| one.node == node.id) => "suspect",
                 _ if response.without_gossip.contains(&node.id) => "no-udp",
                 (false, _) => "gone",
                 (true, 0) if node.drained => "drained",
-                (true, 0) => phase(node),
+                (true, 0) => node.phase.label(),
                 (true, _) => "clock",
             }
             .to_owned(),
@@ -132,23 +131,6 @@ pub(super) fn edges_table(response: &EdgesResponse) -> String {
     format!("{} is in {at}\n{table}", response.client)
 }
 
-/// Returns the label for a node's state.
-fn phase(node: &NodeStatus) -> &'static str {
-    match node.phase {
-        Phase::Starting => "starting",
-        Phase::Ready => "ready",
-        Phase::Draining => "draining",
-    }
-}
-
-/// Returns the label for a node's role.
-fn role(node: &NodeStatus) -> &'static str {
-    match node.role {
-        Role::Edge => "edge",
-        Role::Control => "control",
-    }
-}
-
 fn format_location(place: &Place) -> String {
     match (&place.city, &place.country) {
         (Some(city), Some(country)) => format!("{city}, {country}"),
@@ -247,7 +229,7 @@ pub(super) fn table<const N: usize>(
 #[cfg(test)]
 mod tests {
     use membership::{
-        node::{Load, NodeInfo},
+        node::{Load, NodeInfo, Phase, Role},
         view::ClusterView,
     };
     use wire::{QuarantinedNode, RankedPeer, RevokedNode, SameId};

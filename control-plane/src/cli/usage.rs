@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use membership::node::NodeId;
+use runtime::label;
 use wire::{Figures, Part, Period, USAGE, UsageResponse};
 
 use super::{Api, client::encoded, print, table};
@@ -39,29 +40,19 @@ pub(super) struct Usage {
     api: Api,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum GroupBy {
-    /// Each site.
-    Site,
-    /// Each edge.
-    Node,
-    /// Each day.
-    Day,
-    /// Each hour of the last month.
-    Hour,
-    /// Each minute of the last day.
-    Minute,
-}
-
-impl GroupBy {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Site => "site",
-            Self::Node => "node",
-            Self::Day => "day",
-            Self::Hour => "hour",
-            Self::Minute => "minute",
-        }
+label! {
+    #[derive(ValueEnum)]
+    enum GroupBy {
+        /// Each site.
+        Site = "site",
+        /// Each edge.
+        Node = "node",
+        /// Each day.
+        Day = "day",
+        /// Each hour of the last month.
+        Hour = "hour",
+        /// Each minute of the last day.
+        Minute = "minute",
     }
 }
 
@@ -83,7 +74,7 @@ impl Usage {
             ("month", self.month.as_deref()),
             ("from", self.from.as_deref()),
             ("to", self.to.as_deref()),
-            ("by", self.by.map(GroupBy::name)),
+            ("by", self.by.map(GroupBy::label)),
         ];
         let given = parameters
             .into_iter()

@@ -94,7 +94,7 @@ impl WarmArgs {
             WarmState::Done => {
                 bail!("{failed} fetches failed; fix the reported errors, and warm these URLs again")
             }
-            state => bail!("the job is {}", state_label(state)),
+            state => bail!("the job is {state}"),
         }
     }
 
@@ -147,15 +147,6 @@ impl WarmArgs {
     }
 }
 
-fn state_label(state: WarmState) -> &'static str {
-    match state {
-        WarmState::Running => "running",
-        WarmState::Done => "done",
-        WarmState::Cancelled => "cancelled",
-        WarmState::Expired => "expired",
-    }
-}
-
 fn sum(status: &WarmStatus, of: impl Fn(&WarmNode) -> u64) -> u64 {
     status.nodes.iter().map(of).sum()
 }
@@ -170,7 +161,7 @@ fn progress(status: &WarmStatus, elapsed: Duration) -> String {
     let mut line = format!(
         "{} {}: {finished} of {all} fetches, {}, {failed} failed, {} s",
         status.id,
-        state_label(status.state),
+        status.state,
         per_second(bytes),
         elapsed.as_secs(),
     );
@@ -210,7 +201,7 @@ fn status_text(status: &WarmStatus) -> String {
         "job {} of site {}: {}\n{}",
         status.id,
         status.site,
-        state_label(status.state),
+        status.state,
         table(head, rows, [12, 13, 6, 6, 6, 6, 6, 18])
     );
     let failures = status.nodes.iter().flat_map(|node| {
@@ -228,7 +219,7 @@ fn jobs_table(list: &WarmList) -> String {
         [
             job.id.clone(),
             job.site.clone(),
-            state_label(job.state).to_owned(),
+            job.state.to_string(),
             job.urls.to_string(),
             job.nodes.len().to_string(),
             sum(job, |node| node.done as u64).to_string(),

@@ -4,6 +4,7 @@ pub mod rank;
 
 use std::sync::Arc;
 
+use runtime::label;
 use site::{Site, https::PlainHttp};
 use wire::RankedEdge;
 
@@ -11,22 +12,13 @@ use wire::RankedEdge;
 /// hundred kilometres, which adds about this much latency.
 pub(crate) const TIE_MARGIN_MS: f64 = 2.0;
 
-/// The reason an edge was chosen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
-    /// The edge is nearest to the client, taking load into account.
-    Nearest,
-    /// The client's location is unknown, so the edges in its region, or else all edges, take turns by load.
-    Unlocated,
-}
-
-impl Reason {
-    /// Returns the name used in metrics and logs.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Nearest => "nearest",
-            Self::Unlocated => "unplaced",
-        }
+label! {
+    /// The reason an edge was chosen.
+    pub(crate) enum Reason {
+        /// The edge is nearest to the client, taking load into account.
+        Nearest = "nearest",
+        /// The client's location is unknown, so the edges in its region, or else all edges, take turns by load.
+        Unlocated = "unplaced",
     }
 }
 

@@ -19,9 +19,12 @@ use std::{
     sync::Arc,
 };
 
-use runtime::process::{
-    directory::{if_exists, remove_unfinished},
-    replace::{Readers, UNFINISHED, replace},
+use runtime::{
+    label,
+    process::{
+        directory::{if_exists, remove_unfinished},
+        replace::{Readers, UNFINISHED, replace},
+    },
 };
 use tracing::warn;
 use wire::Traffic;
@@ -42,23 +45,13 @@ pub(super) const DAYS_KEPT: u32 = 731 * DAY;
 const MONTHS_KEPT: usize = 24;
 const HAS_CURRENT_FILE: &str = "the current file is created before any write";
 
-/// The resolution of a file's finest rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Resolution {
-    Minutes,
-    Hours,
-    Days,
-}
-
-impl Resolution {
-    const ALL: [Self; 3] = [Self::Minutes, Self::Hours, Self::Days];
-
-    fn extension(self) -> &'static str {
-        match self {
-            Self::Minutes => "minutes",
-            Self::Hours => "hours",
-            Self::Days => "days",
-        }
+label! {
+    /// The resolution of a file's finest rows. Its label is the file's extension.
+    #[derive(PartialOrd, Ord)]
+    enum Resolution {
+        Minutes = "minutes",
+        Hours = "hours",
+        Days = "days",
     }
 }
 
@@ -470,7 +463,7 @@ fn name(begin: u32, resolution: Resolution) -> String {
         Resolution::Days => Month::of(begin).to_string(),
         _ => date(begin),
     };
-    format!("{period}.{}", resolution.extension())
+    format!("{period}.{resolution}")
 }
 
 /// Parses a file name into its start time and resolution. Returns `None` if it is not a usage file.
@@ -479,7 +472,7 @@ fn parse_name(path: &Path) -> Option<(u32, Resolution)> {
     let period = path.file_stem()?.to_str()?;
     let resolution = Resolution::ALL
         .into_iter()
-        .find(|resolution| resolution.extension() == extension)?;
+        .find(|resolution| resolution.label() == extension)?;
     let begin = match resolution {
         Resolution::Days => period.parse::<Month>().ok()?.start(),
         _ => parse_date(period)?,

@@ -298,7 +298,7 @@ pub fn version_key(whole: Key) -> Key {
 /// Returns the key of an edge-compressed copy of the body with this hash. The key is the same on every node and for
 /// every URL that has this body.
 pub fn compressed_key(content: &PieceHash, coding: Coding) -> Key {
-    Key::of(&[b"coded", content, coding.name().as_bytes()])
+    Key::of(&[b"coded", content, coding.label().as_bytes()])
 }
 
 /// Normalizes a path and query, so that equivalent ones become equal. If any percent sign is not followed by two hex

@@ -27,8 +27,6 @@ pub mod targeted;
 pub mod validator;
 pub mod version;
 
-use std::fmt;
-
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 pub(crate) use self::reuse::{Reuse, explicit_stale_if_error, may_serve_on_error, reuse};
@@ -44,7 +42,7 @@ use self::{
     freshness::allows_heuristic, headers::storable_headers, reuse::STALE_IF_ERROR_DEFAULT,
     targeted::GoverningDirectives, validator::has_validator,
 };
-use runtime::worded;
+use runtime::label;
 
 use super::{
     key::KeyRules,
@@ -121,7 +119,7 @@ impl<'a> RequestFacts<'a> {
     }
 }
 
-worded! {
+label! {
     /// Why a response is not stored.
     #[derive(Hash)]
     pub enum UnstorableReason {
@@ -169,12 +167,6 @@ impl UnstorableReason {
                 | Self::Spelling
                 | Self::Credentials
         )
-    }
-}
-
-impl fmt::Display for UnstorableReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.label())
     }
 }
 

@@ -426,7 +426,7 @@ impl Metrics {
 
     /// Counts a compressed response. `effort` is `kept` (compressed once and cached) or `passing` (on the fly).
     pub fn compressed(&self, coding: Coding, effort: &'static str) {
-        count(&self.requests.compressed, &[coding.name(), effort]);
+        count(&self.requests.compressed, &[coding.label(), effort]);
     }
 
     /// Counts a TLS handshake, with the negotiated parameters if it succeeded.

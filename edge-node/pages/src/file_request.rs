@@ -27,7 +27,7 @@ pub(super) fn parse<'a>(delivery: &Delivery<'a, impl HeaderSource>) -> Option<(&
         .into_iter()
         .find(|kind| kind.destination() == destination)?;
     let page = text("referer")?
-        .strip_prefix(visitor.scheme.as_str())?
+        .strip_prefix(visitor.scheme.label())?
         .strip_prefix("://")?;
     let page = page.strip_prefix(&*visitor.host)?;
     let content_type = stored.headers.get(header::CONTENT_TYPE);

@@ -134,7 +134,7 @@ pub fn add_hop(headers: &mut HeaderMap, hop: &Hop<'_>) {
     } else {
         &["\"", &hop.host.replace(['"', '\\'], ""), "\""].concat()
     };
-    let scheme = hop.scheme.as_str();
+    let scheme = hop.scheme.label();
     let buffer = &mut BytesMut::with_capacity(HOP_BYTES);
     append_to_list(
         headers,

@@ -23,7 +23,7 @@ use std::{
 use bytes::BytesMut;
 use http::{Request, Version};
 use link::LinkPeer;
-use runtime::{clients::ConnectionGuard, net::BoxStream};
+use runtime::{clients::ConnectionGuard, label, net::BoxStream};
 use serde::{Deserialize, Serialize};
 use tls::stream::SessionInfo;
 use tokio::sync::Notify;
@@ -55,27 +55,18 @@ pub struct ConnectionInfo {
     pub proxy: Option<IpAddr>,
 }
 
-/// A TLS version that this node supports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TlsVersion {
-    /// TLS 1.2.
-    V12,
-    /// TLS 1.3.
-    V13,
+label! {
+    /// A TLS version that this node supports.
+    #[derive(Serialize, Deserialize)]
+    pub enum TlsVersion {
+        /// TLS 1.2.
+        V12 = "1.2",
+        /// TLS 1.3.
+        V13 = "1.3",
+    }
 }
 
 impl TlsVersion {
-    /// All supported TLS versions.
-    pub const ALL: [Self; 2] = [Self::V12, Self::V13];
-
-    /// Returns the value for metric labels.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::V12 => "1.2",
-            Self::V13 => "1.3",
-        }
-    }
-
     /// Returns the name used in access logs.
     pub fn name(self) -> &'static str {
         match self {

@@ -3,30 +3,22 @@
 use std::collections::HashMap;
 
 use certificate::Certificate;
+use runtime::label;
 use site::Site;
 use tls::ClientSchemes;
 
-/// The source of a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Source {
-    /// PEM files listed in the configuration.
-    Files,
-    /// A control plane.
-    ControlPlane,
-    /// This node's ACME orders.
-    Orders,
-    /// This node's internal CA.
-    Internal,
-}
-
-impl Source {
-    pub(super) fn label(self) -> &'static str {
-        match self {
-            Self::Files => "files",
-            Self::ControlPlane => "control_plane",
-            Self::Orders => "acme",
-            Self::Internal => "internal",
-        }
+label! {
+    /// The source of a certificate.
+    #[derive(PartialOrd, Ord)]
+    pub(super) enum Source {
+        /// PEM files listed in the configuration.
+        Files = "files",
+        /// A control plane.
+        ControlPlane = "control_plane",
+        /// This node's ACME orders.
+        Orders = "acme",
+        /// This node's internal CA.
+        Internal = "internal",
     }
 }
 

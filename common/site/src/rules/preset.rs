@@ -1,27 +1,30 @@
 //! Presets: ordinary site keys for well-known applications, kept as TOML in `presets/`.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
+use runtime::label;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::rules::{BypassRule, PathRule, QueryRule};
 
-/// Settings for a well-known application. The site's own keys take precedence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub enum Preset {
-    /// Files from a web server or a bucket.
-    Static,
-    /// WordPress, with or without WooCommerce.
-    Wordpress,
-    /// Next.js.
-    Nextjs,
-    /// A Debian or Ubuntu package repository.
-    Apt,
-    /// An application with a login, such as Gitea, Nextcloud, Jupyter or MediaWiki.
-    App,
+label! {
+    /// Settings for a well-known application. The site's own keys take precedence.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schemars(inline)]
+    pub enum Preset {
+        /// Files from a web server or a bucket.
+        Static = "static",
+        /// WordPress, with or without WooCommerce.
+        Wordpress = "wordpress",
+        /// Next.js.
+        Nextjs = "nextjs",
+        /// A Debian or Ubuntu package repository.
+        Apt = "apt",
+        /// An application with a login, such as Gitea, Nextcloud, Jupyter or MediaWiki.
+        App = "app",
+    }
 }
 
 /// The keys that a preset stands for.
@@ -34,14 +37,6 @@ pub(crate) struct PresetKeys {
 }
 
 impl Preset {
-    const ALL: [Self; 5] = [
-        Self::Static,
-        Self::Wordpress,
-        Self::Nextjs,
-        Self::Apt,
-        Self::App,
-    ];
-
     /// Returns the preset's keys as TOML.
     pub(crate) fn text(self) -> &'static str {
         match self {
@@ -62,17 +57,11 @@ impl Preset {
     }
 }
 
-impl fmt::Display for Preset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format!("{self:?}").to_lowercase())
-    }
-}
-
 impl FromStr for Preset {
     type Err = &'static str;
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let named = |preset: &Self| preset.to_string().eq_ignore_ascii_case(name);
+        let named = |preset: &Self| preset.label().eq_ignore_ascii_case(name);
         let preset = Self::ALL.into_iter().find(named);
         preset.ok_or("expected static, wordpress, nextjs, apt or app")
     }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use geo::GeoPoint;
 use membership::node::{NodeId, NodeInfo, Phase};
+use runtime::label;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::host::{authority, strip_brackets, without_port};
@@ -35,40 +36,28 @@ pub struct Edge {
     pub is_unstable: bool,
 }
 
-/// The state of an edge. Visitors go to the edges in the first state that any edge has.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub enum EdgeState {
-    /// Healthy and ready.
-    Serving,
-    /// The traffic allowance is used up.
-    Spent,
-    /// Drained, or shutting down.
-    Draining,
-    /// Running, but crashing, or without a public address, a standard port or a certificate that other edges have.
-    Withheld,
-    /// Not ready yet.
-    Starting,
-    /// Dead or unreachable, or waiting to return after that.
-    Down,
+label! {
+    /// The state of an edge. Visitors go to the edges in the first state that any edge has.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schemars(inline)]
+    pub enum EdgeState {
+        /// Healthy and ready.
+        Serving = "serving",
+        /// The traffic allowance is used up.
+        Spent = "spent",
+        /// Drained, or shutting down.
+        Draining = "draining",
+        /// Running, but crashing, or without a public address, a standard port or a certificate that other edges have.
+        Withheld = "withheld",
+        /// Not ready yet.
+        Starting = "starting",
+        /// Dead or unreachable, or waiting to return after that.
+        Down = "down",
+    }
 }
 
 impl EdgeState {
-    /// Returns the name used in JSON.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Serving => "serving",
-            Self::Spent => "spent",
-            Self::Draining => "draining",
-            Self::Withheld => "withheld",
-            Self::Starting => "starting",
-            Self::Down => "down",
-        }
-    }
-
     /// Describes the state, as a phrase to follow the edge's name.
     pub fn describe(self) -> &'static str {
         match self {

@@ -120,7 +120,7 @@ impl Geolocator {
                 country: found.country,
                 city: found.city,
                 time_zone: found.time_zone,
-                source: found.source.as_str().to_owned(),
+                source: found.source.to_string(),
             }),
             (None, None) => None,
         };

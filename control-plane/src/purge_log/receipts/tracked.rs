@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     time::Duration,
 };
 
 use membership::node::NodeId;
 use purge::{Position, Record};
+use runtime::label;
 use site::PURGE_LIMIT_DEFAULT;
 use tokio::time::Instant;
 use wire::{PurgeReceipt, PurgeState, PurgeStatus, PurgeWait};
@@ -48,24 +48,15 @@ pub(super) struct TrackedPurge {
     is_reported: bool,
 }
 
-/// The reason a purge is incomplete.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IncompleteReason {
-    /// Some live edges may not have been discovered yet.
-    Discovering,
-    /// No edge is known.
-    NoEdge,
-    /// An edge may still serve purged objects. Its receipt gives the reason.
-    Edges,
-}
-
-impl fmt::Display for IncompleteReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Discovering => "this control plane is still discovering the edges",
-            Self::NoEdge => "this control plane knows of no edge now",
-            Self::Edges => "some edges have not acknowledged it",
-        })
+label! {
+    /// The reason a purge is incomplete.
+    pub(super) enum IncompleteReason {
+        /// Some live edges may not have been discovered yet.
+        Discovering = "this control plane is still discovering the edges",
+        /// No edge is known.
+        NoEdge = "this control plane knows of no edge now",
+        /// An edge may still serve purged objects. Its receipt gives the reason.
+        Edges = "some edges have not acknowledged it",
     }
 }
 

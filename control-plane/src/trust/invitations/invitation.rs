@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 
 use crypto::identity::PublicKey;
 use membership::node::NodeId;
-use runtime::clock::utc;
+use runtime::{clock::utc, label};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
@@ -120,27 +120,17 @@ pub(crate) struct Invitation {
     pub withdrawn: Option<(u64, String)>,
 }
 
-/// The validity of an invitation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub(crate) enum State {
-    Open,
-    /// The maximum number of machines has joined.
-    Used,
-    Expired,
-    Withdrawn,
-}
-
-impl State {
-    /// Returns the state's name, as used in JSON.
-    pub(crate) fn label(self) -> &'static str {
-        match self {
-            Self::Open => "open",
-            Self::Used => "used",
-            Self::Expired => "expired",
-            Self::Withdrawn => "withdrawn",
-        }
+label! {
+    /// The validity of an invitation.
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    #[serde(rename_all = "lowercase")]
+    #[schemars(inline)]
+    pub(crate) enum State {
+        Open = "open",
+        /// The maximum number of machines has joined.
+        Used = "used",
+        Expired = "expired",
+        Withdrawn = "withdrawn",
     }
 }
 

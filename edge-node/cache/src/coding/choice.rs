@@ -33,7 +33,7 @@ pub fn coding_for<'a>(
     for (coding, weight) in accepted.flat_map(members).filter_map(weighted) {
         let named = Coding::ALL
             .into_iter()
-            .find(|c| coding_is(coding, c.name()));
+            .find(|c| coding_is(coding, c.label()));
         let slot = match named {
             Some(named) => &mut weights[named as usize],
             None if coding == b"*" => &mut others,
@@ -123,7 +123,7 @@ pub fn set_coding_headers(headers: &mut HeaderMap, coding: Coding) {
     }
     headers.insert(
         header::CONTENT_ENCODING,
-        HeaderValue::from_static(coding.name()),
+        HeaderValue::from_static(coding.label()),
     );
     headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("none"));
     etag::weaken(headers);

@@ -9,7 +9,7 @@ use brotli::enc::BrotliEncoderParams;
 use bytes::Bytes;
 use flate2::{read::GzDecoder, write::GzEncoder};
 use object::manifest::{PieceHash, content_hash_of};
-use runtime::{sync::locked, worded};
+use runtime::{label, sync::locked};
 use site::compression::Coding;
 
 use crate::memory::budget::{self, Budget, Reservation};
@@ -38,7 +38,7 @@ const IDLE_CONTEXTS_MAX: usize = 4;
 /// Maximum number of bytes preallocated for a decompressed body.
 const DECODED_CAPACITY: usize = 4 << 20;
 
-worded! {
+label! {
     /// How much CPU time a compression is worth.
     pub enum Effort {
         /// Compressed once and cached, sent often.
@@ -323,7 +323,9 @@ pub fn decoded_start(bytes: &[u8], name: &str, bytes_max: usize) -> Vec<u8> {
         "deflate" => Some(Box::new(flate2::read::ZlibDecoder::new(bytes))),
         "gzip" | "x-gzip" => Some(Box::new(flate2::read::MultiGzDecoder::new(bytes))),
         _ => {
-            let coding = Coding::ALL.into_iter().find(|coding| coding.name() == name);
+            let coding = Coding::ALL
+                .into_iter()
+                .find(|coding| coding.label() == name);
             coding.and_then(|coding| Some(Box::new(decoder(bytes, coding).ok()?) as _))
         }
     };

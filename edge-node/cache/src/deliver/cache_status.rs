@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use runtime::worded;
+use runtime::label;
 
 /// The header's name.
 pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
@@ -49,7 +49,7 @@ pub enum Handling {
     },
 }
 
-worded! {
+label! {
     /// The reason why a request was forwarded (§2.2).
     #[derive(Hash)]
     pub enum Fwd {

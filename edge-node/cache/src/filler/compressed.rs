@@ -52,7 +52,7 @@ impl Cache {
 pub fn head(coding: Coding, me: &NodeId, now_ms: u64) -> Admitted<Head> {
     let mut headers = HeaderMap::new();
     for (name, value) in [
-        (header::CONTENT_ENCODING, coding.name()),
+        (header::CONTENT_ENCODING, coding.label()),
         (header::CACHE_CONTROL, "max-age=31536000, immutable"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));
@@ -84,5 +84,5 @@ pub fn head(coding: Coding, me: &NodeId, now_ms: u64) -> Admitted<Head> {
 /// Checks whether a peer's object has the `Content-Encoding` of a compressed copy in `coding`.
 pub fn has_coding(headers: &HeaderMap, coding: Coding) -> bool {
     let encoding = headers.get(header::CONTENT_ENCODING);
-    encoding.is_some_and(|encoding| encoding == coding.name())
+    encoding.is_some_and(|encoding| encoding == coding.label())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::{HeaderMap, StatusCode, header};
-use runtime::worded;
+use runtime::label;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -207,7 +207,7 @@ impl Freshness {
     }
 }
 
-worded! {
+label! {
     /// The source of a lifetime.
     #[derive(Hash, Serialize, Deserialize)]
     pub enum Basis {

@@ -20,7 +20,7 @@ impl BodyCoding {
         };
         let coding = Coding::ALL
             .into_iter()
-            .find(|coding| name == coding.name())?;
+            .find(|coding| name == coding.label())?;
         Some(Self(Some(coding)))
     }
 

@@ -72,7 +72,7 @@ impl RequestedObject<'_> {
         let stored = StoredRange {
             fetcher: fetcher.clone(),
             site: self.site.to_owned(),
-            url: format!("{}://{host}{}", scheme.as_str(), self.target),
+            url: format!("{}://{host}{}", scheme.label(), self.target),
             key: self.key,
             entry: entry.clone(),
             rest: range,

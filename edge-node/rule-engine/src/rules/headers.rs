@@ -204,7 +204,7 @@ impl<'a> Variables<'a> {
             .unwrap_or_default();
         let country = self.country.unwrap_or(UNKNOWN_COUNTRY);
         // The request ID comes last, because it may be a proxy's text.
-        let values = [country, &address, self.scheme.as_str(), self.request_id];
+        let values = [country, &address, self.scheme.label(), self.request_id];
         let replace = |text: String, (name, value): (&&str, &str)| text.replace(name, value);
         let filled = VARIABLES
             .iter()

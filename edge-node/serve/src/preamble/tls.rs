@@ -3,7 +3,7 @@
 use std::{io, net::IpAddr, sync::Arc};
 
 use http::Version;
-use runtime::{log_limit::LogLimit, request_error::Kind};
+use runtime::{label, log_limit::LogLimit, request_error::Kind};
 use tls::{
     accept::{AcceptError, Acceptor},
     stream::SessionInfo,
@@ -36,31 +36,19 @@ pub trait HandshakeObserver: UnservedRecorder {
     fn responded_without_tls(&self, from: IpAddr, line: &[u8], body_bytes: u64);
 }
 
-/// How a TLS handshake ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Handshake {
-    /// The handshake succeeded.
-    Done,
-    /// There is no certificate for the name.
-    NoCertificate,
-    /// The client speaks HTTP without TLS.
-    PlainHttp,
-    /// The handshake timed out.
-    TimedOut,
-    /// The client disconnected or violated the TLS protocol.
-    Failed,
-}
-
-impl Handshake {
-    /// Returns the value of the `result` label.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Done => "ok",
-            Self::NoCertificate => "no-certificate",
-            Self::PlainHttp => "plain-http",
-            Self::TimedOut => "timeout",
-            Self::Failed => "failed",
-        }
+label! {
+    /// How a TLS handshake ended.
+    pub enum Handshake {
+        /// The handshake succeeded.
+        Done = "ok",
+        /// There is no certificate for the name.
+        NoCertificate = "no-certificate",
+        /// The client speaks HTTP without TLS.
+        PlainHttp = "plain-http",
+        /// The handshake timed out.
+        TimedOut = "timeout",
+        /// The client disconnected or violated the TLS protocol.
+        Failed = "failed",
     }
 }
 

@@ -46,7 +46,7 @@ impl Subject<'_> {
         let address = self.visitor.address.to_canonical().to_string();
         let mut request = Request::builder()
             .header("x-forwarded-method", self.method.as_str())
-            .header("x-forwarded-proto", self.visitor.scheme.as_str())
+            .header("x-forwarded-proto", self.visitor.scheme.label())
             .header("x-forwarded-host", self.host)
             .header("x-forwarded-uri", self.target)
             .header("x-forwarded-for", &address)

@@ -135,7 +135,7 @@ impl Samples {
         let mut url = match record.host {
             // A rejected request whose headers could not be parsed.
             "" => path.to_owned(),
-            host => format!("{}://{host}{path}", record.scheme.as_str()),
+            host => format!("{}://{host}{path}", record.scheme),
         };
         url.truncate(url.floor_char_boundary(NAME_BYTES_MAX));
         let note = Note {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use http::{StatusCode, request::Parts};
+use runtime::label;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use wire::{OriginProblem, Spread, UrlTag, VisitorTag};
@@ -151,13 +152,15 @@ impl FailureState {
     }
 }
 
-/// The role of a server for a site.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Role {
-    #[default]
-    Origin,
-    /// The service of an access rule.
-    Service,
+label! {
+    /// The role of a server for a site.
+    #[derive(Default)]
+    pub(super) enum Role {
+        #[default]
+        Origin = "origin",
+        /// The service of an access rule.
+        Service = "access service",
+    }
 }
 
 impl Role {
@@ -178,13 +181,6 @@ impl Role {
         renamed.fold(fault.hint().to_owned(), |hint, (from, to)| {
             hint.replace(from, to)
         })
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Origin => "origin",
-            Self::Service => "access service",
-        }
     }
 }
 
@@ -241,7 +237,7 @@ impl Failures {
                 state.suspected_at = Some(now);
             }
             if state.record(Some((fault, detail)), now).is_some() {
-                let role = self.role.name();
+                let role = self.role;
                 let mend = self.role.hint(fault);
                 warn!(site, origin, why = %fault, detail, mend, "{role} is failing");
             }
@@ -323,7 +319,7 @@ impl Failures {
         let name = (site.to_owned(), origin.to_owned());
         if let Some(one) = existing.get_mut(&name) {
             if one.record(None, now).is_some() {
-                info!(site, origin, "{} is responding again", self.role.name());
+                info!(site, origin, "{} is responding again", self.role);
             }
             if one.is_expired(now) {
                 existing.remove(&name);

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Uri, header, request::Parts};
-use runtime::request_error::ERROR_TYPE;
+use runtime::{label, request_error::ERROR_TYPE};
 use site::{
     Site, normal_host,
     origin::{Origin, WEB_SERVER_RECIPE},
@@ -47,14 +47,15 @@ pub(super) struct Exchange<'a> {
     pub(super) response: &'a HeaderMap,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mistake {
-    /// An `http://` origin redirects an HTTPS visitor to the requested URL.
-    RedirectLoop,
-    /// An `https://` origin responds with 421 to a `Host` that differs from the SNI name.
-    SniMismatch,
-    /// The response has one of the [`INTERNAL_REDIRECTS`].
-    InternalRedirect,
+label! {
+    enum Mistake {
+        /// An `http://` origin redirects an HTTPS visitor to the requested URL.
+        RedirectLoop = "redirects HTTPS visitors to HTTPS in an endless loop",
+        /// An `https://` origin responds with 421 to a `Host` that differs from the SNI name.
+        SniMismatch = "responds with 421 because SNI and Host differ",
+        /// The response has one of the [`INTERNAL_REDIRECTS`].
+        InternalRedirect = "sends X-Accel-Redirect or X-Sendfile instead of a file",
+    }
 }
 
 /// The misconfigurations of all origins. Unlike a failure, a misconfiguration may affect only some hosts or paths, so
@@ -110,7 +111,7 @@ impl Misconfigurations {
             }
             (Some(mistake), existing) if has_room || existing.is_some() => {
                 let report = exchange.report(mistake, now, now);
-                let why = mistake.description();
+                let why = mistake.label();
                 let detail = &report.detail;
                 let hint = &report.fix;
                 warn!(
@@ -155,7 +156,7 @@ fn internal_redirect_fix() -> String {
 
 /// Returns the response that replaces an [internal redirect](Exchange::is_internal_redirect).
 pub(super) fn internal_redirect_error() -> Response<Bytes> {
-    let what = Mistake::InternalRedirect.description();
+    let what = Mistake::InternalRedirect.label();
     let text = format!("The origin {what}: {}.\n", internal_redirect_fix());
     let response = Response::builder()
         .status(StatusCode::BAD_GATEWAY)
@@ -173,21 +174,11 @@ impl Report {
             may_be_personal: self.is_temporary,
             site: site.clone(),
             origin: origin.clone(),
-            what: self.mistake.description().to_owned(),
+            what: self.mistake.label().to_owned(),
             detail: self.detail.clone(),
             hint: self.fix.clone(),
             for_s: self.since.elapsed().as_secs(),
         })
-    }
-}
-
-impl Mistake {
-    fn description(self) -> &'static str {
-        match self {
-            Self::RedirectLoop => "redirects HTTPS visitors to HTTPS in an endless loop",
-            Self::SniMismatch => "responds with 421 because SNI and Host differ",
-            Self::InternalRedirect => "sends X-Accel-Redirect or X-Sendfile instead of a file",
-        }
     }
 }
 

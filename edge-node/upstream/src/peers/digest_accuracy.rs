@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use runtime::label;
 use tokio::time::Instant;
 
 /// Minimum number of false claims (objects that a peer's digest lists but the peer lacks) before the digest is
@@ -61,27 +62,19 @@ impl FalseClaim {
     }
 }
 
-/// The reason why a digest is distrusted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DistrustReason {
-    /// Most listed objects are missing.
-    Missing,
-    /// The digest lists purged versions.
-    Purged,
-    /// The digest lists more objects than the node can hold.
-    Impossible,
+label! {
+    /// The reason why a digest is distrusted.
+    pub enum DistrustReason {
+        /// Most listed objects are missing.
+        Missing = "missing",
+        /// The digest lists purged versions.
+        Purged = "purged",
+        /// The digest lists more objects than the node can hold.
+        Impossible = "impossible",
+    }
 }
 
 impl DistrustReason {
-    /// Returns a label for metrics.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Missing => "missing",
-            Self::Purged => "purged",
-            Self::Impossible => "impossible",
-        }
-    }
-
     /// Returns the reason as text.
     pub fn description(self) -> &'static str {
         match self {

@@ -1,6 +1,6 @@
 //! The headers of peer requests and responses, for both client and server.
 
-use std::{ops::Range, str::FromStr, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};

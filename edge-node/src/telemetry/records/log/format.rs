@@ -5,7 +5,7 @@ mod escape;
 mod second;
 mod variable;
 
-use std::{io::Write as _, time::Duration};
+use std::io::Write as _;
 
 use metrics::RequestOutcome;
 use site::signed::value_without_token;
@@ -221,7 +221,7 @@ impl Format {
             Variable::Args => at().map_or("", |at| &target[at + 1..]).as_bytes(),
             Variable::ServerProtocol => record.protocol.label().as_bytes(),
             Variable::SslProtocol => record.tls.unwrap_or_default().as_bytes(),
-            Variable::Scheme => record.scheme.as_str().as_bytes(),
+            Variable::Scheme => record.scheme.label().as_bytes(),
             Variable::Host => record.host.as_bytes(),
             Variable::Status => return push_number(completion.status, line),
             Variable::BodyBytesSent => return push_number(completion.bytes, line),

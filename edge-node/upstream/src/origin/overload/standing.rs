@@ -2,38 +2,32 @@
 
 use std::{fmt, str::FromStr};
 
+use runtime::label;
 use serde::{Deserialize, Serialize};
 use wire::VisitorTag;
 
 /// The seconds of waiting from which on unknown browsers are challenged.
 pub(in crate::origin) const CHALLENGE_AFTER: f64 = 1.0;
 
-/// The kind of client, in ascending order of trust.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Standing {
-    /// Nothing is known about the client.
-    #[default]
-    Newcomer,
-    /// The address belongs to a search engine.
-    Search,
-    /// The client has passed a challenge, or most new browsers load the files of their pages.
-    Solved,
-    /// The address has loaded a page and then its files, or has returned after an hour or more.
-    Reader,
-    /// The client has a session that the origin created at a login.
-    Member,
+label! {
+    /// The kind of client, in ascending order of trust.
+    #[derive(Default, PartialOrd, Ord, Serialize, Deserialize)]
+    pub enum Standing {
+        /// Nothing is known about the client.
+        #[default]
+        Newcomer = "newcomer",
+        /// The address belongs to a search engine.
+        Search = "search",
+        /// The client has passed a challenge, or most new browsers load the files of their pages.
+        Solved = "solved",
+        /// The address has loaded a page and then its files, or has returned after an hour or more.
+        Reader = "reader",
+        /// The client has a session that the origin created at a login.
+        Member = "member",
+    }
 }
 
 impl Standing {
-    /// All standings, each with its name.
-    pub(super) const ALL: [(Self, &str); 5] = [
-        (Self::Newcomer, "newcomer"),
-        (Self::Search, "search"),
-        (Self::Solved, "solved"),
-        (Self::Reader, "reader"),
-        (Self::Member, "member"),
-    ];
-
     /// Returns the weight of this standing's share of the origin's time.
     pub(super) const fn weight(self) -> f64 {
         match self {
@@ -92,8 +86,7 @@ impl Claim {
 
 impl fmt::Display for Claim {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (_, standing) = Standing::ALL[self.standing as usize];
-        out.write_str(standing)?;
+        out.write_str(self.standing.label())?;
         let numbers = [
             self.is_page.into(),
             self.is_first.into(),
@@ -114,10 +107,10 @@ impl FromStr for Claim {
         let mut words = text.split(' ');
         let first = words.next();
         let mut standings = Standing::ALL.into_iter();
-        let (standing, _) = standings.find(|(_, name)| Some(*name) == first).ok_or(())?;
+        let standing = standings.find(|standing| Some(standing.label()) == first);
         let mut number = || words.next().and_then(|word| word.parse().ok()).ok_or(());
         Ok(Self {
-            standing,
+            standing: standing.ok_or(())?,
             is_page: number()? == 1,
             is_first: number()? == 1,
             rank: Rank {
@@ -136,7 +129,7 @@ mod tests {
 
     #[test]
     fn every_claim_survives_the_way_to_a_shield() {
-        for (standing, _) in Standing::ALL {
+        for standing in Standing::ALL {
             for is_page in [false, true] {
                 let rank = Rank {
                     usage: 1,

@@ -256,7 +256,7 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
     if wanted.scheme == Scheme::Https {
         headers.insert(
             SCHEME_HEADER,
-            HeaderValue::from_static(wanted.scheme.as_str()),
+            HeaderValue::from_static(wanted.scheme.label()),
         );
     }
     if let Some(port) = wanted.port {
@@ -327,7 +327,7 @@ fn parse_pair<A: FromStr, B: FromStr>(headers: &HeaderMap, name: &str) -> Option
 /// Returns the visitor's scheme, and the port that it sent after the host.
 pub fn parse_scheme_and_port(headers: &HeaderMap) -> (Scheme, Option<u16>) {
     let scheme = match headers.get(SCHEME_HEADER) {
-        Some(scheme) if scheme == Scheme::Https.as_str() => Scheme::Https,
+        Some(scheme) if scheme == Scheme::Https.label() => Scheme::Https,
         _ => Scheme::Http,
     };
     (scheme, parse_header(headers, PORT_HEADER))
