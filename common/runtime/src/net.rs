@@ -25,7 +25,7 @@ use tokio::{
 
 use self::remote::RemoteStream;
 pub use self::{
-    counting::{CountingStream, ReadCounter},
+    counting::{ByteCounter, CountingStream, ReadCounter},
     prefixed::PrefixedStream,
     remote::{QueueSize, allows_bbr},
     round_trip::RoundTrips,

@@ -1,4 +1,4 @@
-//! A count of the bytes that a connection has delivered.
+//! A stream that counts its bytes.
 
 use std::{
     io,
@@ -7,12 +7,28 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::BoxStream;
+
+/// Receives the byte counts of a [`CountingStream`].
+pub trait ByteCounter: Unpin {
+    /// Counts bytes that were read.
+    fn count_read(&mut self, _bytes: u64) {}
+
+    /// Counts a write. `bytes` is 0 if the write is pending or has failed.
+    fn count_written(&mut self, bytes: u64);
+}
+
+/// A `u64` counts the bytes that were written.
+impl ByteCounter for &mut u64 {
+    fn count_written(&mut self, bytes: u64) {
+        **self += bytes;
+    }
+}
 
 /// Bytes read from a connection, in total and as of its last write. They distinguish a reused connection that closed on
 /// its keep-alive timeout from a truncated response.
@@ -45,53 +61,67 @@ impl ReadCounter {
     }
 }
 
-/// A stream with a [`ReadCounter`].
-pub struct CountingStream {
+impl ByteCounter for Arc<ReadCounter> {
+    fn count_read(&mut self, bytes: u64) {
+        self.read.fetch_add(bytes, Relaxed);
+    }
+
+    fn count_written(&mut self, _: u64) {
+        self.read_at_write.store(self.bytes_read() + 1, Relaxed);
+    }
+}
+
+/// A stream that reports its reads and writes to a counter.
+pub struct CountingStream<C = Arc<ReadCounter>> {
     stream: BoxStream,
-    counter: Arc<ReadCounter>,
+    counter: C,
 }
 
 impl CountingStream {
-    /// Wraps `stream`.
+    /// Wraps `stream` with a new [`ReadCounter`].
     pub fn new(stream: BoxStream) -> (Self, Arc<ReadCounter>) {
         let counter = Arc::<ReadCounter>::default();
-        let counting = Self {
-            stream,
-            counter: counter.clone(),
-        };
-        (counting, counter)
-    }
-
-    fn record_write(&self) {
-        self.counter
-            .read_at_write
-            .store(self.counter.read.load(Relaxed) + 1, Relaxed);
+        (Self::with(stream, counter.clone()), counter)
     }
 }
 
-impl AsyncRead for CountingStream {
+impl<C: ByteCounter> CountingStream<C> {
+    /// Wraps `stream` with this `counter`.
+    pub fn with(stream: BoxStream, counter: C) -> Self {
+        Self { stream, counter }
+    }
+
+    fn counted(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.counter.count_written(match written {
+            Poll::Ready(Ok(bytes)) => bytes as u64,
+            _ => 0,
+        });
+        written
+    }
+}
+
+impl<C: ByteCounter> AsyncRead for CountingStream<C> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        self.counter
-            .read
-            .fetch_add((buffer.filled().len() - before) as u64, Relaxed);
-        polled
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        let bytes = buffer.filled().len() - before;
+        self.counter.count_read(bytes as u64);
+        Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for CountingStream {
+impl<C: ByteCounter> AsyncWrite for CountingStream<C> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.record_write();
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.counted(written)
     }
 
     fn poll_write_vectored(
@@ -99,8 +129,8 @@ impl AsyncWrite for CountingStream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.record_write();
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.counted(written)
     }
 
     fn is_write_vectored(&self) -> bool {

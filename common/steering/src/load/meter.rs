@@ -3,17 +3,16 @@
 use std::{
     io,
     net::{SocketAddr, UdpSocket},
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    task::{Context, Poll, ready},
 };
 
 use async_trait::async_trait;
-use runtime::net::{AcceptedStream, BoxStream, Datagrams, DialedStream, Listener, Net};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use runtime::net::{
+    AcceptedStream, BoxStream, ByteCounter, CountingStream, Datagrams, DialedStream, Listener, Net,
+};
 
 /// Byte counters. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -45,11 +44,25 @@ impl Meter {
         self.sent() + self.0[1].load(Ordering::Relaxed)
     }
 
+    fn counted(&self, stream: BoxStream) -> BoxStream {
+        Box::new(CountingStream::with(stream, self.clone()))
+    }
+
     fn metered<T>(&self, inner: T) -> Metered<T> {
         Metered {
             inner,
             meter: self.clone(),
         }
+    }
+}
+
+impl ByteCounter for Meter {
+    fn count_read(&mut self, bytes: u64) {
+        self.add_received(bytes);
+    }
+
+    fn count_written(&mut self, bytes: u64) {
+        self.add_sent(bytes);
     }
 }
 
@@ -66,21 +79,19 @@ impl Net for Metered<Arc<dyn Net>> {
     }
 
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
-        Ok(Box::new(self.meter.metered(self.inner.connect(to).await?)))
+        Ok(self.meter.counted(self.inner.connect(to).await?))
     }
 
     async fn dial(&self, to: &str) -> io::Result<DialedStream> {
         let dialed = self.inner.dial(to).await?;
         Ok(DialedStream {
-            stream: Box::new(self.meter.metered(dialed.stream)),
+            stream: self.meter.counted(dialed.stream),
             ..dialed
         })
     }
 
     async fn connect_as_visitor(&self, to: SocketAddr) -> io::Result<BoxStream> {
-        Ok(Box::new(
-            self.meter.metered(self.inner.connect_as_visitor(to).await?),
-        ))
+        Ok(self.meter.counted(self.inner.connect_as_visitor(to).await?))
     }
 
     async fn datagrams(&self, at: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
@@ -103,7 +114,7 @@ impl Listener for Metered<Box<dyn Listener>> {
     async fn accept(&self) -> io::Result<AcceptedStream> {
         let accepted = self.inner.accept().await?;
         Ok(AcceptedStream {
-            stream: Box::new(self.meter.metered(accepted.stream)),
+            stream: self.meter.counted(accepted.stream),
             ..accepted
         })
     }
@@ -128,53 +139,5 @@ impl Datagrams for Metered<Arc<dyn Datagrams>> {
 
     fn local_addr(&self) -> SocketAddr {
         self.inner.local_addr()
-    }
-}
-
-impl AsyncRead for Metered<BoxStream> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
-        self.meter
-            .add_received((buffer.filled().len() - before) as u64);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Metered<BoxStream> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?;
-        self.meter.add_sent(written as u64);
-        Poll::Ready(Ok(written))
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.inner).poll_write_vectored(context, slices))?;
-        self.meter.add_sent(written as u64);
-        Poll::Ready(Ok(written))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.inner.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(context)
     }
 }

@@ -1,13 +1,7 @@
 //! Protocol upgrades (RFC 9110 §7.8). A handshake is forwarded to the origin; if it accepts, bytes are copied
 //! in both directions until either side closes.
 
-use std::{
-    future::pending,
-    io,
-    pin::Pin,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::{future::pending, time::Duration};
 
 use cache::{Source, deliver::cache_status::Fwd, policy};
 use fetch::{Miss, MissRules as _, origin_error};
@@ -15,9 +9,11 @@ use http::{HeaderName, Response, StatusCode, Uri, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use metrics::RequestOutcome;
-use runtime::{net::BoxStream, request_error::ServeError};
+use runtime::{
+    net::{BoxStream, CountingStream},
+    request_error::ServeError,
+};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{oneshot, watch},
     time::timeout,
 };
@@ -115,10 +111,8 @@ async fn copy_tunnel(
         return debug!(%uri, "upgrade response was not sent");
     };
     trace.end_in_flight();
-    let mut client = CountingStream {
-        client: TokioIo::new(client),
-        sent: &mut trace.sent,
-    };
+    // Count while copying, so that the bytes of a broken tunnel are counted too.
+    let mut client = CountingStream::with(Box::new(TokioIo::new(client)), &mut trace.sent);
     let copied = tokio::select! {
         copied = tokio::io::copy_bidirectional(&mut client, &mut origin) => copied,
         () = shutdown_signal(&mut tunnels) => {
@@ -139,41 +133,5 @@ async fn shutdown_signal(tunnels: &mut watch::Receiver<bool>) {
         .is_err()
     {
         pending().await
-    }
-}
-
-/// The client's end of a tunnel. Counts the bytes sent to the client, even if the tunnel breaks.
-struct CountingStream<'a, S> {
-    client: S,
-    sent: &'a mut u64,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for CountingStream<'_, S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.client).poll_read(context, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for CountingStream<'_, S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let count = ready!(Pin::new(&mut self.client).poll_write(context, bytes))?;
-        *self.sent += count as u64;
-        Poll::Ready(Ok(count))
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.client).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.client).poll_shutdown(context)
     }
 }
