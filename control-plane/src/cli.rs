@@ -8,7 +8,6 @@ mod doctor;
 mod explain;
 mod hash;
 mod invitations;
-mod manual;
 mod nodes;
 mod preview;
 mod progress;
@@ -37,7 +36,8 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use command::{print, write_out};
 use membership::node::NodeId;
 use runtime::{
     clock::Clock,
@@ -417,8 +417,8 @@ pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(env),
         Command::Healthy(api) => api.get("/readyz").map(|_| ()),
-        Command::Completions { shell } => manual::completions(shell),
-        Command::Man { dir } => manual::man(&dir),
+        Command::Completions { shell } => command::print_completions(Arguments::command(), shell),
+        Command::Man { dir } => command::write_man_pages(Arguments::command(), &dir),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -562,19 +562,6 @@ fn now_ms() -> u64 {
     Clock::system().unix_ms()
 }
 
-fn print(text: &str) -> anyhow::Result<()> {
-    write_out(text).map(|_| ())
-}
-
-/// Writes to standard output. Returns false if the reader has closed the pipe.
-fn write_out(text: &str) -> anyhow::Result<bool> {
-    let mut out = io::stdout();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        other => Ok(other.map(|()| true)?),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -648,5 +635,62 @@ mod tests {
         assert_eq!(copied.name, "www.b.test");
         assert_eq!(copied.hosts, ["www.b.test"]);
         assert_eq!(copied.origins[0].url, "http://localhost:3000");
+    }
+
+    #[test]
+    fn every_command_has_a_man_page_and_help_text() {
+        let dir = tempfile::tempdir().unwrap();
+        command::write_man_pages(Arguments::command(), dir.path()).unwrap();
+        let page = |name: &str| {
+            let path = dir.path().join(format!("{name}.1"));
+            std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{name}: {e}"))
+        };
+        let root = page("control-plane");
+        for words in ["Exit codes", "tokens", "serve", "completions"] {
+            assert!(root.contains(words), "{words}: {root}");
+        }
+        let create = page("control-plane-tokens-create");
+        assert!(create.contains("It is shown once"), "{create}");
+        assert!(create.contains("expires"), "{create}");
+        // `--token` must stay hidden: every user of the machine can see a token on a command line.
+        assert!(!create.contains("\\-\\-token\\fR "), "{create}");
+        fn all(command: &clap::Command) {
+            for sub in command.get_subcommands() {
+                assert!(
+                    sub.get_about().is_some(),
+                    "{} has no help text",
+                    sub.get_name()
+                );
+                for argument in sub.get_arguments().filter(|a| !a.is_hide_set()) {
+                    let says = argument.get_help().is_some();
+                    assert!(
+                        says,
+                        "{} {} has no help text",
+                        sub.get_name(),
+                        argument.get_id()
+                    );
+                }
+                all(sub);
+            }
+        }
+        all(&Arguments::command());
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn every_shell_has_completions() {
+        for shell in [
+            clap_complete::Shell::Bash,
+            clap_complete::Shell::Zsh,
+            clap_complete::Shell::Fish,
+        ] {
+            let mut text = Vec::new();
+            let mut command = Arguments::command();
+            clap_complete::generate(shell, &mut command, "control-plane", &mut text);
+            let text = String::from_utf8(text).unwrap();
+            for words in ["tokens", "rotate", "grace", "watch"] {
+                assert!(text.contains(words), "{shell}: {words}");
+            }
+        }
     }
 }

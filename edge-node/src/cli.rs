@@ -3,6 +3,5 @@
 pub(crate) mod flags;
 pub(crate) mod folders;
 pub(crate) mod join;
-pub(crate) mod manual;
 pub(crate) mod purge;
 pub(crate) mod tunnels;

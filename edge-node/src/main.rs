@@ -14,9 +14,10 @@ use std::{
 
 use anyhow::{Context, bail};
 use clap::{
-    Args, Parser, Subcommand,
+    Args, CommandFactory as _, Parser, Subcommand,
     builder::{PossibleValuesParser, TypedValueParser as _},
 };
+use command::print;
 use crypto::secret::{self, ClusterSecret};
 use edge_node::{
     config::{CertificateSection, Config, ConfigFile},
@@ -285,8 +286,8 @@ fn main() -> ExitCode {
         Some(Command::Token(args)) => cli::tunnels::token(*args),
         Some(Command::Root(args)) => root(*args),
         Some(Command::Healthy { admin }) => healthy(admin),
-        Some(Command::Completions { shell }) => cli::manual::completions(shell),
-        Some(Command::Man { dir }) => cli::manual::man(&dir),
+        Some(Command::Completions { shell }) => command::print_completions(Cli::command(), shell),
+        Some(Command::Man { dir }) => command::write_man_pages(Cli::command(), &dir),
         None => serve(&cli.serve),
     };
     match done {
@@ -296,14 +297,6 @@ fn main() -> ExitCode {
             print_notice(&process::error_chain(&error));
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Writes to standard output. A reader that has closed the pipe, such as `head`, is not an error.
-fn print(text: &[u8]) -> anyhow::Result<()> {
-    match io::stdout().write_all(text) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => Ok(written?),
     }
 }
 
@@ -460,7 +453,7 @@ fn check(mut args: ServeArgs) -> anyhow::Result<()> {
     for warning in &warnings {
         print_notice(&format!("warning: {warning}"));
     }
-    print((text + &settings::verdict(&warnings)).as_bytes())
+    print(&(text + &settings::verdict(&warnings)))
 }
 
 fn root(mut args: ServeArgs) -> anyhow::Result<()> {
@@ -483,7 +476,7 @@ fn root(mut args: ServeArgs) -> anyhow::Result<()> {
     })
     .flatten()
     .with_context(|| format!("node.data_dir {}", data_dir.display()))?;
-    print(authority.root().as_bytes())
+    print(authority.root())
 }
 
 /// Checks whether the node at `admin` is ready, with a plain HTTP/1.0 request.

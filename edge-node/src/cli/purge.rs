@@ -86,7 +86,7 @@ pub(crate) fn purge(args: PurgeArgs) -> anyhow::Result<()> {
     for scope in &status.scopes {
         text.push_str(&format!("purged from site {}: {scope}\n", status.site));
     }
-    print(text.as_bytes())
+    print(&text)
 }
 
 fn configured_admin(config: Option<&Path>) -> anyhow::Result<SocketAddr> {

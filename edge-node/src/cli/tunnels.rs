@@ -169,7 +169,7 @@ pub(crate) fn token(TokenArgs { name, mut node }: TokenArgs) -> anyhow::Result<(
     );
     let secret = TunnelSecret::derive(&key, &name);
     let token = TunnelToken::new(name, secret, me.connector_addresses());
-    print(format!("{}\n", token.reveal()).as_bytes())
+    print(&format!("{}\n", token.reveal()))
 }
 
 #[cfg(test)]
