@@ -40,8 +40,9 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use command::{print, write_out};
 use membership::node::NodeId;
 use runtime::{
+    causes::error_chain,
     clock::Clock,
-    process::{error_chain, init_telemetry, owner::create_files_for_owner, sockets},
+    process::{init_telemetry, owner::create_files_for_owner, sockets},
 };
 use settings::{ConfigSource, text};
 use site::parse_host_input;
@@ -424,7 +425,7 @@ pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // Ignore a closed standard error: the exit code also reports the failure.
-            let _ = writeln!(io::stderr(), "control-plane: {}", error_chain(&error));
+            let _ = writeln!(io::stderr(), "control-plane: {}", error_chain(&*error));
             ExitCode::from(if error.is::<purge::IncompletePurge>() {
                 INCOMPLETE
             } else {

@@ -25,7 +25,11 @@ use std::{
 use membership::node::NodeId;
 use object::key::Key;
 use purge::{Position, Purge, Record};
-use runtime::{clock::Clock, process::memory, sync::locked};
+use runtime::{
+    clock::{Clock, millis},
+    process::memory,
+    sync::locked,
+};
 use tokio::sync::{mpsc, watch};
 use wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage};
 
@@ -129,7 +133,7 @@ impl PurgeLog {
     pub(crate) fn age_ms(&self) -> Option<u64> {
         let is_shared = self.0.store.is_shared();
         is_shared.then(|| match self.0.completeness.age() {
-            Some(age) => u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            Some(age) => millis(age),
             None => u64::MAX,
         })
     }

@@ -19,7 +19,11 @@ use std::{
 };
 
 use membership::node::{NodeId, Phase};
-use runtime::{clock::Clock, conditions::Condition, sync::locked};
+use runtime::{
+    clock::{Clock, millis},
+    conditions::Condition,
+    sync::locked,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
@@ -145,7 +149,7 @@ impl Warming {
                 urls,
                 nodes,
                 taken_at: now,
-                expires_at: now + u64::try_from(LIFETIME.as_millis()).unwrap_or(u64::MAX),
+                expires_at: now + millis(LIFETIME),
             };
             let record = Arc::new(Record::new(job, None));
             // The job must not start before it is saved.

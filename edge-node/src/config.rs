@@ -24,7 +24,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serve::{FloodProtectionConfig, config::LimitsSection};
 use settings::{
-    BadConfig, bad, check_gossip, directory, host_and_port, listen,
+    BadConfig, bad, check_gossip, directory, host_and_port, is_default, listen,
     network::{Network, is_private},
     quantity::{Bytes, Share, Span},
     require, require_range,
@@ -283,10 +283,6 @@ pub struct GeoSection {
     /// used while access rules or the access log refer to countries. With `"none"`, every country is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub database: Option<String>,
-}
-
-fn is_default<T: Default + PartialEq>(section: &T) -> bool {
-    *section == T::default()
 }
 
 /// The validated configuration.

@@ -311,13 +311,6 @@ impl Shared {
 
 /// Reads a file of the last run. Without it, the edge starts from nothing.
 async fn read<T: serde::de::DeserializeOwned + Default + Send + 'static>(file: PathBuf) -> T {
-    let reading = move || {
-        json_file::read(&file).unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                warn!(file = %file.display(), %error, "cannot read the saved steering state");
-            }
-            T::default()
-        })
-    };
+    let reading = move || json_file::read_or_default(&file, "the saved steering state");
     spawn_blocking(reading).await.unwrap_or_default()
 }

@@ -28,6 +28,7 @@ use edge_node::{
 };
 use geo::Database;
 use runtime::{
+    causes::error_chain,
     clock::Clock,
     process::{
         self,
@@ -294,7 +295,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // Print the reason why the node did not start as one line.
-            print_notice(&process::error_chain(&error));
+            print_notice(&error_chain(&*error));
             ExitCode::FAILURE
         }
     }

@@ -98,16 +98,9 @@ impl TrustState {
     pub(crate) async fn open(data_dir: &Path, parts: TrustParts) -> Self {
         let file = data_dir.join(FILE);
         let path = file.clone();
-        let read = spawn_blocking(move || json_file::read(&path)).await;
-        let list = match read {
-            Ok(Ok(list)) => list,
-            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Trust::default(),
-            Ok(Err(error)) => {
-                warn!(%error, "cannot read the list of untrusted nodes; fetching it again");
-                Trust::default()
-            }
-            Err(_) => Trust::default(),
-        };
+        let what = "the list of untrusted nodes; fetching it again";
+        let reading = spawn_blocking(move || json_file::read_or_default(&path, what));
+        let list: Trust = reading.await.unwrap_or_default();
         let trust = Self(Arc::new(Shared {
             list: ArcSwap::default(),
             announced: watch::Sender::default(),

@@ -21,6 +21,12 @@ pub const STORED_HEADERS_MAX: usize = 256;
 /// The BLAKE3 hash of a piece.
 pub type PieceHash = [u8; 32];
 
+/// Returns the length of piece `index` of a body.
+pub fn piece_length(body_length: u64, index: u32) -> usize {
+    let start = u64::from(index) * PIECE_BYTES as u64;
+    body_length.saturating_sub(start).min(PIECE_BYTES as u64) as usize
+}
+
 /// Returns the hashes of a body's pieces, in order.
 pub fn piece_hashes(body: &[u8]) -> Vec<PieceHash> {
     let pieces = body.chunks(PIECE_BYTES);
@@ -81,9 +87,7 @@ impl Manifest {
 
     /// Returns the length of piece `index`.
     pub fn piece_length(&self, index: u32) -> usize {
-        let start = u64::from(index) * PIECE_BYTES as u64;
-        let left = self.length.saturating_sub(start).min(PIECE_BYTES as u64);
-        usize::try_from(left).expect("a piece is at most PIECE_BYTES long")
+        piece_length(self.length, index)
     }
 
     /// Encodes the manifest with postcard.

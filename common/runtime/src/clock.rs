@@ -83,7 +83,7 @@ impl Clock {
             .now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or(Duration::ZERO);
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        millis(since)
     }
 
     /// Returns the current time on both the wall clock and the monotonic clock.
@@ -116,6 +116,11 @@ impl Moment {
         let by_wall = Duration::from_millis(self.unix_ms.saturating_sub(earlier.unix_ms));
         self.instant.duration_since(earlier.instant).max(by_wall)
     }
+}
+
+/// Returns a duration in whole milliseconds, or the largest number if it does not fit.
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Converts Unix milliseconds to a date and time in UTC. Later times than the year 9999 count as its end.

@@ -238,22 +238,6 @@ impl SignalStream {
     }
 }
 
-/// Formats an error and its causes as one line. Many errors include the text of their cause, so causes that are already
-/// in the line are omitted.
-pub fn error_chain(error: &anyhow::Error) -> String {
-    let mut line = String::new();
-    for cause in error.chain().map(ToString::to_string) {
-        if line.contains(&cause) {
-            continue;
-        }
-        if !line.is_empty() {
-            line.push_str(": ");
-        }
-        line.push_str(&cause);
-    }
-    line
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
@@ -335,14 +319,5 @@ mod tests {
             message.contains("cluster=loud") && message.contains("the configuration"),
             "{message}"
         );
-    }
-
-    #[test]
-    fn repeated_causes_are_omitted() {
-        let cause = io::Error::other("no such disk");
-        let error = anyhow::Error::new(cause)
-            .context("data_dir: no such disk")
-            .context("start");
-        assert_eq!(error_chain(&error), "start: data_dir: no such disk");
     }
 }

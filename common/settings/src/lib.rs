@@ -14,3 +14,8 @@ pub mod text;
 pub mod url_list;
 
 pub use self::reader::*;
+
+/// Checks whether a value is its type's default, so that serde can leave it out.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

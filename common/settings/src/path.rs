@@ -109,6 +109,18 @@ pub fn octet(high: u8, low: u8) -> Option<u8> {
     u8::try_from(digit(high)? << 4 | digit(low)?).ok()
 }
 
+/// Escapes each percent sign that is not followed by two hex digits.
+pub fn escape_stray_percents(target: &str) -> String {
+    let mut parts = target.split('%');
+    let mut escaped = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_escape = matches!(part.as_bytes(), [high, low, ..] if octet(*high, *low).is_some());
+        escaped.push_str(if is_escape { "%" } else { "%25" });
+        escaped.push_str(part);
+    }
+    escaped
+}
+
 /// Percent-decodes part of a URL. Returns `None` if a `%` lacks its two hex digits, or the result is not UTF-8.
 pub fn decoded(part: &str) -> Option<String> {
     let mut plain = Vec::with_capacity(part.len());

@@ -33,6 +33,7 @@ use schemars::{JsonSchema, Schema, json_schema};
 use serde::{Deserialize, Serialize};
 use settings::{
     host::matches_any,
+    is_default,
     network::Network,
     quantity::{Bytes, Share, Span},
 };
@@ -366,10 +367,6 @@ pub struct Site {
     /// Content that is blocked with 451.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub takedown: Vec<Takedown>,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 /// Changes the schema of a table so that it also accepts a string, which is the short form of the setting.

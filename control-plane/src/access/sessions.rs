@@ -6,7 +6,7 @@
 
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
-use runtime::sync::locked;
+use runtime::{clock::millis, sync::locked};
 
 use super::tokens::{Proof, Tokens, hex};
 
@@ -30,7 +30,7 @@ impl Sessions {
     /// Starts a session, and returns its secret for the cookie.
     pub(crate) fn begin(&self, proof: Proof, tokens: &Tokens, now_ms: u64) -> String {
         let secret = hex(&rand::random::<[u8; 32]>());
-        let lifetime = u64::try_from(SESSION_LIFETIME.as_millis()).unwrap_or(u64::MAX);
+        let lifetime = millis(SESSION_LIFETIME);
         let mut all = locked(&self.0);
         all.retain(|_, session| {
             session.expires_at > now_ms && tokens.verify(&session.proof, now_ms).is_ok()

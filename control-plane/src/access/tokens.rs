@@ -17,7 +17,7 @@ mod requests;
 
 use std::{collections::HashMap, time::Duration};
 
-use runtime::{debug_by_name, label};
+use runtime::{clock::millis, debug_by_name, label};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -474,10 +474,6 @@ fn parts(text: &str) -> Option<(&str, [u8; SECRET_BYTES])> {
 
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use runtime::{
+    causes::error_chain,
     clock::Clock,
     conditions::{self, Condition},
     process::{
-        Shutdown, SignalStream, error_chain,
+        Shutdown, SignalStream,
         handover::Step,
         lifecycle::{self, RESUME_TRIES},
         notify,
@@ -205,7 +206,7 @@ impl Process {
         match read.await {
             Ok(loaded) => Some(loaded),
             Err(error) => {
-                reload_failed(&error_chain(&error));
+                reload_failed(&error_chain(&*error));
                 None
             }
         }

@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use runtime::clock::millis;
 use site::PURGE_LIMIT_DEFAULT;
 use wire::Outage;
 
@@ -198,10 +199,6 @@ pub(super) fn clock_ahead_ms(from_ms: u64, until_ms: u64, other_ms: u64) -> i64 
     } else {
         0
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

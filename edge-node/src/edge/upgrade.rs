@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use runtime::{
+    causes::error_chain,
     conditions::Condition,
     process::{
-        Shutdown, SignalStream, error_chain,
+        Shutdown, SignalStream,
         handover::Step,
         lifecycle::{self, RESUME_TRIES},
         notify,
@@ -181,7 +182,7 @@ async fn reload(
                 current = loaded;
             }
             Err(error) => {
-                let reason = error_chain(&error);
+                let reason = error_chain(&*error);
                 lifecycle::report_reload(Some(&reason));
                 error!(reason, "reload failed; keeping the current configuration");
             }

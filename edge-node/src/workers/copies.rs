@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use cache::Cache;
 use purge_state::Purges;
 use rule_engine::Sites;
-use runtime::{conditions::Condition, process::error_chain, task::spawn_blocking};
+use runtime::{causes::error_chain, conditions::Condition, task::spawn_blocking};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -43,7 +43,7 @@ impl DataDirRestorer {
         while renewals.changed().await.is_ok() {
             let mut logged = String::new();
             while let Err(error) = self.write().await {
-                let reason = error_chain(&error);
+                let reason = error_chain(&*error);
                 Condition::Write.occur("its new data directory", &reason);
                 if reason != logged {
                     warn!(

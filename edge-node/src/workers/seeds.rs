@@ -22,11 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the configured seeds and the remembered ones.
 pub fn with_remembered(configured: &[String], data_dir: &Path) -> Vec<String> {
     let mut seeds = configured.to_vec();
-    match json_file::read::<Vec<_>>(&data_dir.join(FILE)) {
-        Ok(remembered) => seeds.extend(remembered.into_iter().take(REMEMBERED_MAX)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => warn!(%error, "cannot read the saved seeds"),
-    }
+    let remembered: Vec<_> = json_file::read_or_default(&data_dir.join(FILE), "the saved seeds");
+    seeds.extend(remembered.into_iter().take(REMEMBERED_MAX));
     seeds
 }
 

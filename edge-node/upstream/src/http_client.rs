@@ -36,6 +36,7 @@ use http_body::Body as _;
 use http_body_util::{BodyExt as _, Empty, combinators::UnsyncBoxBody};
 use link::Links;
 use runtime::{
+    causes::error_chain,
     net::Net,
     receive_window::{WINDOW_MIN, WindowBudget},
 };
@@ -54,7 +55,7 @@ use self::{
 };
 pub(crate) use self::{
     connect::Destination,
-    error::{SendError, body_fault, error_chain},
+    error::{SendError, body_fault},
     idle_timeout::{IdleTimer, ReadOutcome},
     keep_alive::KeepAliveLimits,
     opener::TlsSettings,

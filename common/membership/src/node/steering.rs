@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use settings::is_default;
 
 /// Maximum number of an edge's public addresses, and of its name server's addresses.
 pub const ADDRESSES_MAX: usize = 4;
@@ -71,10 +72,6 @@ impl SteeringInfo {
         info.addresses.truncate(ADDRESSES_MAX);
         info
     }
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crypto::{
     aead::{self, NONCE_BYTES},
     secret::ClusterSecret,
 };
-use runtime::sync::locked;
+use runtime::{clock::millis, sync::locked};
 use zstd::bulk::{Compressor, Decompressor};
 
 /// Maximum datagram size. With IP and UDP headers it stays under the minimum IPv6 MTU of 1,280 bytes, so the network
@@ -415,10 +415,6 @@ fn associated(key_id: [u8; KEY_ID_BYTES], cluster_name: &str) -> Vec<u8> {
     bytes.extend(key_id);
     bytes.extend(cluster_name.as_bytes());
     bytes
-}
-
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use std::{fs, io, path::Path};
 
 use serde::{Serialize, de::DeserializeOwned};
+use tracing::warn;
 
 use crate::process::replace::{Readers, replace};
 
@@ -15,6 +16,16 @@ const LINE_BYTES: usize = 1 + u32::BITS as usize;
 /// Reads a file.
 pub fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     parse(&fs::read(path)?)
+}
+
+/// Reads a file that a program can do without. Logs a warning if it exists, but is unreadable.
+pub fn read_or_default<T: DeserializeOwned + Default>(path: &Path, what: &str) -> T {
+    read(path).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            warn!(file = %path.display(), %error, "cannot read {what}");
+        }
+        T::default()
+    })
 }
 
 /// Replaces a file atomically.

@@ -5,7 +5,10 @@ use std::{net::IpAddr, time::Duration};
 
 use crypto::identity::PublicKey;
 use membership::node::NodeId;
-use runtime::{clock::utc, label};
+use runtime::{
+    clock::{millis, utc},
+    label,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
@@ -156,7 +159,7 @@ impl Invitation {
         now_ms: u64,
         by: &str,
     ) -> Self {
-        let lifetime = u64::try_from(request.lifetime().as_millis()).unwrap_or(u64::MAX);
+        let lifetime = millis(request.lifetime());
         Self {
             id,
             created_at: now_ms,

@@ -15,6 +15,7 @@ use object::{
     digest::Holdings,
     key::{Key, KeyMap},
 };
+use runtime::clock::millis;
 
 use crate::{entry::Head, locked, policy::Freshness};
 
@@ -35,7 +36,7 @@ const EXPIRIES_MAX: usize = 2 * WITHDRAWALS_MAX;
 /// the shield or the origin.
 fn listed_until(freshness: &Freshness, now_ms: u64) -> Option<u64> {
     let ttl = freshness.lifetime.checked_sub(freshness.age(now_ms))?;
-    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    let ttl_ms = millis(ttl);
     let is_worth_it = !freshness.no_cache && ttl_ms >= TTL_MIN_MS;
     is_worth_it.then(|| now_ms.saturating_add(ttl_ms - LAG_MS))
 }

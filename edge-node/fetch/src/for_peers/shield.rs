@@ -27,6 +27,7 @@ use object::{
 };
 use purge::Position;
 use rule_engine::{forward, public_endpoints::SchemeDecision};
+use runtime::clock::millis;
 use serve::visitor::Visitor;
 use site::rules::Shield;
 use tokio::{sync::mpsc, time::timeout};
@@ -462,7 +463,7 @@ impl PeerService {
         ShieldHead {
             about: entry.head.manifest(0, Vec::new()),
             length: entry.length(),
-            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            age_ms: millis(age),
             asked_for_you: delivery.went_upstream(),
             from: 0,
             author: None,

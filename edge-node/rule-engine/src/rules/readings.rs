@@ -1,7 +1,7 @@
 //! The targets that a request may stand for, about each of which an access service must decide. No I/O.
 
 use cache::key;
-use settings::path::{encoded, octet};
+use settings::path::{encoded, escape_stray_percents};
 use site::{path_pattern::DecodedPath, redirects::RequestUrl};
 
 use super::{CompiledSite, access::AccessRule, path::PathForms, selection::Selection};
@@ -67,18 +67,6 @@ impl CompiledSite {
             .chain(pages.map(|page| page.canonical().encoded()))
             .collect()
     }
-}
-
-/// Escapes each percent sign that is not followed by two hex digits.
-fn escape_stray_percents(target: &str) -> String {
-    let mut parts = target.split('%');
-    let mut escaped = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let is_escape = matches!(part.as_bytes(), [high, low, ..] if octet(*high, *low).is_some());
-        escaped.push_str(if is_escape { "%" } else { "%25" });
-        escaped.push_str(part);
-    }
-    escaped
 }
 
 #[cfg(test)]

@@ -25,12 +25,7 @@ pub(super) fn path(
 
 /// Returns the saved addresses.
 pub(super) fn read(path: &Path) -> Vec<String> {
-    json_file::read(path).unwrap_or_else(|error| {
-        if error.kind() != io::ErrorKind::NotFound {
-            warn!(?path, %error, "cannot read the addresses of the edges; using those in the token");
-        }
-        Vec::new()
-    })
+    json_file::read_or_default(path, "the addresses of the edges; using those in the token")
 }
 
 /// Saves each new list of `addresses`.

@@ -7,7 +7,7 @@ use http::{
 };
 use rule_engine::{forward, rules::navigation::accepts_html};
 use serve::visitor::Visitor;
-use settings::path::octet;
+use settings::path::escape_stray_percents;
 use site::access::Access;
 use upstream::http_client::Fault;
 
@@ -230,14 +230,7 @@ fn deletes_cookie(response: &Response<Option<Bytes>>) -> bool {
 fn parsable(target: &str) -> String {
     let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
     let slashes = path.len() - path.trim_start_matches('/').len();
-    let mut parts = path[slashes.saturating_sub(1)..].split('%');
-    let mut parsable = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let is_escape = matches!(part.as_bytes(), [high, low, ..] if octet(*high, *low).is_some());
-        parsable += if is_escape { "%" } else { "%25" };
-        parsable += part;
-    }
-    parsable + query
+    escape_stray_percents(&path[slashes.saturating_sub(1)..]) + query
 }
 
 fn asks_for_challenge(response: &Response<Option<Bytes>>) -> bool {

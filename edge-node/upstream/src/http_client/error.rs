@@ -2,7 +2,10 @@
 
 use std::{error::Error, io};
 
-use runtime::{causes::cause, net::ReadCounter};
+use runtime::{
+    causes::{cause, error_chain},
+    net::ReadCounter,
+};
 use serde::{Deserialize, Serialize};
 use tls::client::HandshakeFailure;
 use tunnel::{TunnelError, TunnelRefusal};
@@ -347,21 +350,6 @@ pub(crate) fn body_fault(error: &BodyError) -> Fault {
         BodyError::Hyper(error) if error.is_parse() => Fault::InvalidHttp,
         _ => Fault::ClosedEarly,
     }
-}
-
-/// Formats an error with all its causes.
-pub(crate) fn error_chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        let cause_text = cause.to_string();
-        if !text.ends_with(&cause_text) {
-            text.push_str(": ");
-            text.push_str(&cause_text);
-        }
-        next = cause.source();
-    }
-    text
 }
 
 /// Classifies a failure from the HTTP client's error and the connection's byte counts.

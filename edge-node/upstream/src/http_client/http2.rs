@@ -18,6 +18,7 @@ use bytes::Bytes;
 use h2::{Reason, client::SendRequest};
 use http::{Request, Response, Uri, Version, header, uri::Scheme};
 use runtime::{
+    causes::error_chain,
     net::{BoxStream, CountingStream},
     receive_window::{CONNECTION_WINDOW, WINDOW_MIN, WindowBudget},
 };
@@ -27,7 +28,6 @@ use self::{body::BodySender, liveness::Liveness, tenant::Tenant};
 use super::{
     Fault, HEADER_LIST_BYTES_MAX, IncomingBody, RequestTimeouts, SendError, TimedResponse,
     connect::Destination,
-    error::error_chain,
     grpc,
     opener::Opener,
     response_body::{Http2Body, StreamCounts, StreamSlot},

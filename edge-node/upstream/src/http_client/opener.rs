@@ -8,6 +8,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use link::Links;
 use runtime::{
+    causes::error_chain,
     net::{BoxStream, CountingStream, Net, ReadCounter},
     receive_window::WindowBudget,
 };
@@ -23,7 +24,7 @@ use super::{
     connect::Destination,
     driver::Driver,
     early_response::EarlyResponseStream,
-    error::{Fault, SendError, error_chain, fault_of},
+    error::{Fault, SendError, fault_of},
     keep_alive::KeepAliveLimits,
     upload::Upload,
 };

@@ -14,12 +14,12 @@ use http::{
 };
 use http_body_util::BodyExt as _;
 use rand::seq::SliceRandom as _;
-use runtime::timer::TimeLimit;
+use runtime::{causes::error_chain, timer::TimeLimit};
 use site::{Site, origin::Origin};
 use tokio::time::timeout;
 
 use super::{Origins, endpoints::Endpoint, failures::Failures, health_check::USER_AGENT, timeouts};
-use crate::http_client::{Fault, IncomingBody, Reuse, SendError, body_fault, empty, error_chain};
+use crate::http_client::{Fault, IncomingBody, Reuse, SendError, body_fault, empty};
 
 /// Connect timeout of a probe.
 const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);

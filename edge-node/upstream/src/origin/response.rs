@@ -19,7 +19,10 @@ use http::{
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use object::{integrity::Check, key::Key};
-use runtime::timer::{Alarm, TimeLimit};
+use runtime::{
+    causes::error_chain,
+    timer::{Alarm, TimeLimit},
+};
 use site::Site;
 use tokio::time::Instant;
 use wire::HEAD_BYTES_MAX;
@@ -35,9 +38,7 @@ use super::{
 };
 use crate::{
     events::Events,
-    http_client::{
-        Fault, IdleTimer, IncomingBody, ReadOutcome, WithheldBody, body_fault, error_chain,
-    },
+    http_client::{Fault, IdleTimer, IncomingBody, ReadOutcome, WithheldBody, body_fault},
 };
 
 /// A body with a digest is buffered and verified before the headers are forwarded, up to this size. A mismatch is then

@@ -5,6 +5,7 @@ use std::{ops::Range, time::Duration};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use object::manifest::PieceHash;
+use runtime::clock::millis;
 
 /// Request: the site's name.
 pub const SITE_HEADER: &str = "cdn-site";
@@ -158,10 +159,7 @@ pub fn encode_manifest_prefix(manifest: &[u8]) -> Bytes {
 /// Sets the object's current age in the response headers.
 pub fn set_age(headers: &mut HeaderMap, age: Duration) {
     headers.insert(header::AGE, age.as_secs().into());
-    headers.insert(
-        AGE_MS_HEADER,
-        u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into(),
-    );
+    headers.insert(AGE_MS_HEADER, millis(age).into());
 }
 
 /// Returns the object's age from the response headers.

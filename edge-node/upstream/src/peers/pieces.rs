@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use object::manifest::{Manifest, PIECE_BYTES, PieceHash, run_hash};
-use runtime::timer::timeout_excluding_stalls;
+use runtime::{causes::error_chain, timer::timeout_excluding_stalls};
 use wire::timeouts;
 
 use super::{PeerError, PeerRequest};
@@ -220,7 +220,7 @@ impl BodyReader {
                 None => return Err(PeerError::ClosedEarly),
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
                 Some(Err(e)) if http_client::body_fault(&e) == Fault::InvalidHttp => {
-                    return Err(PeerError::InvalidResponse(http_client::error_chain(&e)));
+                    return Err(PeerError::InvalidResponse(error_chain(&e)));
                 }
                 Some(Err(_)) => return Err(PeerError::ClosedEarly),
             };

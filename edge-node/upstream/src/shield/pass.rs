@@ -22,7 +22,7 @@ use http_body::Body as _;
 use http_body_util::BodyStream;
 use membership::node::NodeId;
 use object::key::Key;
-use runtime::timer::TimeLimit;
+use runtime::{causes::error_chain, timer::TimeLimit};
 use site::Site;
 use tokio::time::Instant;
 use tracing::debug;
@@ -34,8 +34,7 @@ use super::{
 };
 use crate::{
     http_client::{
-        self, Body, Fault, OnInterim, RequestTimeouts, WarmStream, error_chain, expects_continue,
-        header_case,
+        self, Body, Fault, OnInterim, RequestTimeouts, WarmStream, expects_continue, header_case,
         login::{self, Login},
     },
     origin::{

@@ -43,6 +43,7 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use object::{manifest::author::Author, source_error::SourceError};
+use runtime::clock::millis;
 
 use self::request::set_next_header;
 pub use self::{
@@ -291,7 +292,7 @@ pub(super) async fn read_response(
 /// Adds the transfer time to the age (RFC 9111 §4.2.3), using the round trip of the headers as its upper bound. Time
 /// that the shield spent waiting is not included.
 fn add_transfer_age(mut head: ShieldHead, round_trip: Duration) -> ShieldHead {
-    let transfer_ms = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX);
+    let transfer_ms = millis(round_trip);
     head.age_ms = head.age_ms.saturating_add(transfer_ms);
     head
 }

@@ -10,7 +10,7 @@ use http::HeaderMap;
 use membership::node::NodeId;
 use object::{
     key::Key,
-    manifest::{PIECE_BYTES, PieceHash, author::Author},
+    manifest::{PIECE_BYTES, PieceHash, author::Author, piece_length},
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc, oneshot},
@@ -175,10 +175,10 @@ impl Swarm {
         match part {
             BodyPart::Piece(at)
                 if at.index < self.next.saturating_add(self.window)
-                    && self.piece_length(at.index) > 0 =>
+                    && piece_length(self.length, at.index) > 0 =>
             {
                 if at.holder.is_none() {
-                    let buffer = BytesMut::with_capacity(self.piece_length(at.index));
+                    let buffer = BytesMut::with_capacity(piece_length(self.length, at.index));
                     self.pushed = Some((at, buffer));
                 } else if !self.has(at.index) {
                     self.fetch(at);
@@ -188,7 +188,7 @@ impl Swarm {
             BodyPart::Bytes(bytes) => {
                 let (at, mut piece) = self.pushed.take().ok_or_else(unexpected)?;
                 piece.extend_from_slice(&bytes);
-                let length = self.piece_length(at.index);
+                let length = piece_length(self.length, at.index);
                 if piece.len() < length {
                     self.pushed = Some((at, piece));
                     return Ok(None);
@@ -204,7 +204,7 @@ impl Swarm {
 
     fn fetch(&mut self, at: PieceAt) {
         let index = at.index;
-        let run = PieceRun::one(index, at.hash, self.piece_length(index));
+        let run = PieceRun::one(index, at.hash, piece_length(self.length, index));
         let holder = at.holder.as_ref().and_then(|id| candidate(&self.peers, id));
         let peers = self.peers.clone();
         let key = self.key;
@@ -264,12 +264,6 @@ impl Swarm {
 
     fn has(&self, index: u32) -> bool {
         index < self.next || self.ahead.contains(&index)
-    }
-
-    fn piece_length(&self, index: u32) -> usize {
-        let start = u64::from(index) * PIECE_BYTES as u64;
-        let left = self.length.saturating_sub(start).min(PIECE_BYTES as u64);
-        usize::try_from(left).expect("a piece is at most PIECE_BYTES long")
     }
 }
 

@@ -13,6 +13,7 @@ use cache::{Source, entry::growing::PeerShare};
 use fetch::{BytesBySource, SiteRequest};
 use http::StatusCode;
 use metrics::{Metrics, RequestOutcome, SiteMetrics};
+use runtime::clock::millis;
 use serve::connection::{country::Country, protocol::ProtocolVersions};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::debug;
@@ -183,7 +184,7 @@ impl Drop for Trace {
                 outcome = self.outcome.label(),
                 source = self.source.label(),
                 bytes = self.sent,
-                ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+                ms = millis(took),
                 "request"
             );
         }

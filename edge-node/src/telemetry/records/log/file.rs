@@ -8,7 +8,10 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use runtime::{clock::Clock, conditions::Condition};
+use runtime::{
+    clock::{Clock, millis},
+    conditions::Condition,
+};
 use rustix::{fs::OFlags, io::Errno};
 use tracing::warn;
 
@@ -81,7 +84,7 @@ impl LogFile {
         Ok(self.open.insert(OpenFile {
             file,
             file_id: file_id(&found),
-            created_ms: u64::try_from(begun.as_millis()).unwrap_or(u64::MAX),
+            created_ms: millis(begun),
         }))
     }
 

@@ -8,6 +8,7 @@ mod variable;
 use std::io::Write as _;
 
 use metrics::RequestOutcome;
+use runtime::clock::millis;
 use site::signed::value_without_token;
 
 pub(super) use self::second::Second;
@@ -233,9 +234,9 @@ impl Format {
             Variable::UpstreamTime if upstream(completion).is_empty() => b"",
             Variable::RequestCompletion if completion.is_truncated => b"",
             Variable::RequestCompletion => b"OK",
-            Variable::RequestTime => return push_seconds(ms(completion.duration), line),
+            Variable::RequestTime => return push_seconds(millis(completion.duration), line),
             Variable::FirstByteTime | Variable::UpstreamTime => {
-                return push_seconds(ms(completion.first_byte_time), line);
+                return push_seconds(millis(completion.first_byte_time), line);
             }
             Variable::Referer => record.referer,
             Variable::UserAgent => record.agent,
@@ -308,10 +309,6 @@ fn cache_status(outcome: RequestOutcome) -> &'static str {
         RequestOutcome::Pass => "BYPASS",
         RequestOutcome::Error | RequestOutcome::Aborted => "",
     }
-}
-
-fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

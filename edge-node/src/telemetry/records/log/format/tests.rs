@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use cache::Source;
 use serve::{connection::protocol::Protocol, visitor::Scheme};
 
