@@ -70,7 +70,7 @@ use membership::{
     GossipStats,
     node::{NodeId, Phase, Role},
 };
-use runtime::{clock::Clock, task::spawn_blocking, timer::TimeLimit};
+use runtime::{clock::Clock, headers::HeaderText as _, task::spawn_blocking, timer::TimeLimit};
 use site::Site;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
@@ -268,7 +268,7 @@ impl App {
 
     /// Checks whether a request in the name of `node` really comes from that node, and not from another member.
     fn is_from_node(&self, node: &NodeId, headers: &HeaderMap) -> bool {
-        let header = |name: &str| headers.get(name)?.to_str().ok();
+        let header = |name: &str| headers.text(name);
         let links = &self.edges.links;
         links.verify_sender(node, |key| is_signed_with(key, header))
     }

@@ -54,7 +54,7 @@ use metrics::Metrics;
 use object::key::Key;
 use popularity::announce::{self, Announcer};
 use purge_state::Purges;
-use runtime::{clock::Clock, log_limit::LogLimit};
+use runtime::{clock::Clock, headers::HeaderText as _, log_limit::LogLimit};
 use serde::{Serialize, de::DeserializeOwned};
 use serve::{Connection, NotAdmitted, body::RequestBody};
 use tokio::{
@@ -202,7 +202,7 @@ impl PeerApi {
         connection: &Connection,
     ) -> Result<NodeId, NotAdmitted> {
         let target = request.uri().path_and_query().map_or("", |pq| pq.as_str());
-        let field = |name: &str| request.headers().get(name)?.to_str().ok();
+        let field = |name: &str| request.headers().text(name);
         let method = request.method().as_str();
         let now = self.clock.unix_ms();
         let verified = self.verifier.verify(method, target, field, now);
@@ -396,7 +396,7 @@ fn requested_url(headers: &HeaderMap) -> Option<[&str; 3]> {
         protocol::HOST_HEADER,
         protocol::TARGET_HEADER,
     ];
-    let [site, host, target] = names.map(|name| headers.get(name)?.to_str().ok());
+    let [site, host, target] = names.map(|name| headers.text(name));
     Some([site?, host?, target?])
 }
 

@@ -21,7 +21,7 @@ use instant_acme::{
     Error, HttpClient, Identifier, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
 };
 use rcgen::{CertificateParams, DistinguishedName};
-use runtime::{clock::Clock, net::Net, sync::locked};
+use runtime::{clock::Clock, headers::HeaderText as _, net::Net, sync::locked};
 use serde::Deserialize;
 use tls::client::Connector;
 use tokio::{sync::OnceCell, time::timeout};
@@ -274,8 +274,7 @@ impl Client {
         let mut problem = None;
         for _ in 0..NONCES_MAX {
             let fresh = send(transport, Method::HEAD, &urls.new_nonce, String::new()).await?;
-            let nonce = fresh.headers().get("replay-nonce");
-            let nonce = nonce.and_then(|nonce| nonce.to_str().ok());
+            let nonce = fresh.headers().text("replay-nonce");
             let signed = self.0.key.registration(
                 &urls.new_account,
                 nonce.ok_or(Error::Str("a nonce"))?,
@@ -284,8 +283,7 @@ impl Client {
             );
             let response = send(transport, Method::POST, &urls.new_account, signed).await?;
             if response.status().is_success() {
-                let id = response.headers().get(header::LOCATION);
-                let id = id.and_then(|id| id.to_str().ok());
+                let id = response.headers().text(header::LOCATION);
                 return Ok(id.ok_or(Error::Str("the account's URL"))?.to_owned());
             }
             let reported: Problem = serde_json::from_slice(response.body())?;

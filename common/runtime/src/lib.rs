@@ -3,7 +3,7 @@
 //! - [`net`], [`clock`] and [`timer`] are passed as arguments everywhere, so that a simulation can replace them.
 //!   Tests of real processes use a [`process::test_variable`].
 //! - [`process`] handles logging, signals, systemd, files in the data directory, and passing sockets to a new process.
-//! - [`clients`] counts connections per address, and [`forwarded`] reads the headers that proxies add.
+//! - [`clients`] counts connections per address, [`headers`] reads header values, and [`forwarded`] those that proxies add.
 //! - [`request_error`] lists the errors that a request can end with; the listeners, the cache and the proxy all raise them.
 //! - [`log_limit`] limits the rate of log messages, and a [`token_bucket`] any other rate.
 //! - [`conditions`] lists the failures after which a node keeps old state or drops work.
@@ -16,6 +16,7 @@ pub mod clients;
 pub mod clock;
 pub mod conditions;
 pub mod forwarded;
+pub mod headers;
 mod labels;
 pub mod log_limit;
 pub mod net;

@@ -4,6 +4,7 @@
 use crypto::secret::ClusterSecret;
 use http::{HeaderName, HeaderValue, Method, Request};
 use membership::node::NodeId;
+use runtime::headers::HeaderText as _;
 
 /// Public listeners: `HEAD {PATH}` with [`HEADER`] is a visit.
 pub const PATH: &str = "/.well-known/cdn-check";
@@ -29,7 +30,7 @@ pub fn is_from_cluster<B>(request: &Request<B>, secret: Option<&ClusterSecret>) 
     if request.method() != Method::HEAD || request.uri().path() != PATH {
         return None;
     }
-    let id: u64 = request.headers().get(HEADER)?.to_str().ok()?.parse().ok()?;
+    let id: u64 = request.headers().parsed(HEADER)?;
     Some(secret.is_some_and(|secret| secret.key_ids().contains(&id.to_be_bytes())))
 }
 

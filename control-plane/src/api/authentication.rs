@@ -24,6 +24,7 @@ use link::{
     auth::{self, AuthError, TIME_WINDOW},
 };
 use membership::node::NodeId;
+use runtime::headers::HeaderText as _;
 use tracing::info;
 use wire::{
     ADMISSIONS, MAC_HEADER, NODE_HEADER, SUMMARIES, SUMMARIES_BYTES_MAX, TIME_HEADER,
@@ -145,8 +146,8 @@ pub(super) fn sees_secrets(caller: &Caller, headers: &HeaderMap) -> bool {
 /// Checks whether a request has a node's signature, but the wrong time. Such a node must still get purges.
 pub(super) fn is_node_with_wrong_clock(app: &App, request: &Parts) -> bool {
     let target = request.uri.path_and_query().map_or("/", |p| p.as_str());
-    let header = |name: &str| request.headers.get(name)?.to_str().ok();
-    let node = header(NODE_HEADER).and_then(|node| node.parse::<NodeId>().ok());
+    let header = |name: &str| request.headers.text(name);
+    let node = request.headers.parsed::<NodeId>(NODE_HEADER);
     let verifier = &app.requests.verifier;
     let verified = verifier.verify(
         request.method.as_str(),
@@ -171,7 +172,7 @@ fn verify_node(
     }
     let method = request.method().as_str();
     let target = request.uri().path_and_query().map_or("/", |p| p.as_str());
-    let header = |name: &str| headers.get(name)?.to_str().ok();
+    let header = |name: &str| headers.text(name);
     let node = app.requests.verifier.verify(method, target, header, now);
     let node = node.and_then(|node| {
         if app.edges.links.is_revoked(&node) {
@@ -251,9 +252,9 @@ pub(super) fn reauthenticate(
 /// Records the clock offset of a node whose signature is valid, but whose timestamp is outside the allowed clock skew.
 /// Other requests are not verified here, because a signature can be verified only once.
 fn record_clock_skew(app: &App, method: &str, target: &str, headers: &HeaderMap, now_ms: u64) {
-    let header = |name: &str| headers.get(name)?.to_str().ok();
-    let sent_ms = header(TIME_HEADER).and_then(|text| text.parse::<u64>().ok());
-    let node = header(NODE_HEADER).and_then(|node| node.parse().ok());
+    let header = |name: &str| headers.text(name);
+    let sent_ms = headers.parsed::<u64>(TIME_HEADER);
+    let node = headers.parsed(NODE_HEADER);
     if let (Some(time_ms), Some(node)) = (sent_ms, node)
         && u128::from(now_ms.abs_diff(time_ms)) > TIME_WINDOW.as_millis()
         && let Err(AuthError::WrongTime { .. }) =

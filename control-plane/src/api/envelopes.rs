@@ -13,6 +13,7 @@ use axum::{
     response::Response,
 };
 use link::{auth::AuthError, envelope};
+use runtime::headers::HeaderText as _;
 use tower::ServiceExt;
 use wire::{ENVELOPES, MAC_HEADER, SITES_BYTES_MAX, SUMMARIES_BYTES_MAX};
 
@@ -58,7 +59,7 @@ async fn handle(
         .uri
         .path_and_query()
         .map_or(ENVELOPES, |path| path.as_str());
-    let header = |name: &str| head.headers.get(name)?.to_str().ok();
+    let header = |name: &str| head.headers.text(name);
     let verifier = &app.requests.verifier;
     let bytes_max = match verifier.verify("POST", target, header, app.clock.unix_ms()) {
         Ok(edge) => {

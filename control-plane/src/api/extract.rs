@@ -11,6 +11,7 @@ use axum::{
     },
     http::{HeaderMap, HeaderName, StatusCode, header::CONTENT_TYPE, request::Parts},
 };
+use runtime::headers::HeaderText as _;
 use serde::de::DeserializeOwned;
 use settings::{BadValue, text};
 
@@ -107,9 +108,7 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 /// Returns the media type of a request's body, or an empty string if there is none.
 pub(super) fn content_type(headers: &HeaderMap) -> String {
-    let raw = headers.get(CONTENT_TYPE);
-    let raw = raw.and_then(|value| value.to_str().ok());
-    essence(raw.unwrap_or_default())
+    essence(headers.text(CONTENT_TYPE).unwrap_or_default())
 }
 
 /// Returns a media type in lower case, without its parameters.

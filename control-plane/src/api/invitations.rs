@@ -23,7 +23,7 @@ use crypto::{
 };
 use link::auth::{AuthError, TIME_WINDOW, Verifier, document_mac};
 use membership::node::{NodeId, NodeInfo, Role};
-use runtime::sync::locked;
+use runtime::{headers::HeaderText as _, sync::locked};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -346,7 +346,7 @@ fn verify_sender(
     let audience = CONTROL_PLANES
         .parse()
         .expect("the audience is a valid node ID");
-    let header = |name: &str| headers.get(name)?.to_str().ok();
+    let header = |name: &str| headers.text(name);
     // A replay is harmless: the machine is admitted only once, and only it can decrypt the response.
     let node = Verifier::new(keys.clone(), audience).verify("POST", path, header, now_ms)?;
     let (_, query) = path.split_once('?').unwrap_or_default();

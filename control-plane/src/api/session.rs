@@ -23,6 +23,7 @@ use axum::{
 use membership::node::NodeId;
 use runtime::{
     forwarded::{self, Scheme},
+    headers::HeaderText as _,
     sync::locked,
 };
 use schemars::JsonSchema;
@@ -329,7 +330,7 @@ pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 fn names_this_machine(headers: &HeaderMap) -> bool {
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    let host = headers.text(HOST);
     let host = host.unwrap_or_default().to_ascii_lowercase();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

@@ -26,7 +26,7 @@ use axum::{
 };
 use bytes::Bytes;
 use purge::{Position, Purge, Scope};
-use runtime::timer::TimeLimit;
+use runtime::{headers::HeaderText as _, timer::TimeLimit};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use serde_json::Value;
@@ -695,9 +695,7 @@ pub(super) fn precondition_to_remove(headers: &HeaderMap) -> Result<Precondition
 /// Returns the author of a change: the token's name. While there are no tokens, changes come only from this machine, so
 /// the name that the command line sends is trusted.
 pub(super) fn author(caller: &Caller, headers: &HeaderMap) -> String {
-    let name = headers
-        .get(AUTHOR_HEADER)
-        .and_then(|value| value.to_str().ok());
+    let name = headers.text(AUTHOR_HEADER);
     let name = name.map(str::trim).filter(|name| !name.is_empty());
     match name {
         Some(name) if caller.is_bootstrap() => {

@@ -10,6 +10,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use membership::node::{NodeInfo, Role};
+use runtime::headers::HeaderText as _;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 use settings::host::{strip_brackets, without_port};
@@ -64,10 +65,7 @@ fn list_schema(types: &mut SchemaGenerator) -> Schema {
 /// forgotten, so that it raises an alert.
 async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Json<Vec<Value>> {
     let topology = app.topology();
-    let own_address = headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let own_address = own_address.unwrap_or_default();
+    let own_address = headers.text(header::HOST).unwrap_or_default();
     let own_machine = topology
         .node(&app.config.id)
         .filter(|_| is_loopback(own_address));

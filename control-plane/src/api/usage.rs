@@ -15,6 +15,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use membership::node::NodeId;
+use runtime::headers::HeaderText as _;
 use wire::{
     SHARES_MAX, SUMMARIES, SUMMARIES_BYTES_MAX, Share, Summaries, SummariesAck, TOP, TopResponse,
     USAGE, UsageResponse, top_k::TopNames,
@@ -177,7 +178,7 @@ async fn usage(
 ) -> Result<Response, ApiError> {
     let now = minute_of(app.clock.unix_ms());
     let (question, listing, format) = parse_query(pairs, now)?;
-    let accepted = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
+    let accepted = headers.text(ACCEPT);
     let is_csv = match format.as_deref() {
         Some("csv") => true,
         Some("json") => false,

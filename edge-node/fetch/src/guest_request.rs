@@ -29,7 +29,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, BodyStream};
 use rule_engine::rules::access::{AccessVerdict, Checks};
-use runtime::sync::locked;
+use runtime::{headers::HeaderText as _, sync::locked};
 use site::access::Action;
 use tracing::debug;
 use upstream::{http_client, origin::OriginBody};
@@ -345,8 +345,7 @@ async fn if_same(
 
 /// Checks whether a response is a style sheet, a script or a font.
 fn is_code(headers: &HeaderMap) -> bool {
-    let media_type = headers.get(header::CONTENT_TYPE);
-    let media_type = media_type.and_then(|value| value.to_str().ok());
+    let media_type = headers.text(header::CONTENT_TYPE);
     let has = |word| media_type.is_some_and(|media_type| media_type.contains(word));
     ["css", "javascript", "font"].into_iter().any(has)
 }

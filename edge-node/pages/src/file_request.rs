@@ -1,7 +1,7 @@
 //! Recognises a browser's request for a file of a page. No I/O.
 
 use http::{StatusCode, header};
-use runtime::forwarded::HeaderSource;
+use runtime::{forwarded::HeaderSource, headers::HeaderText as _};
 use upstream::shield::page_files::{FILE_BYTES_MAX, FileKind, PageFile};
 
 use super::Delivery;
@@ -30,8 +30,7 @@ pub(super) fn parse<'a>(delivery: &Delivery<'a, impl HeaderSource>) -> Option<(&
         .strip_prefix(visitor.scheme.label())?
         .strip_prefix("://")?;
     let page = page.strip_prefix(&*visitor.host)?;
-    let content_type = stored.headers.get(header::CONTENT_TYPE);
-    let content_type = content_type.and_then(|value| value.to_str().ok());
+    let content_type = stored.headers.text(header::CONTENT_TYPE);
     let mut varies_by = stored.selected_by.iter().map(|(name, _)| name.as_str());
     let accept = text("accept").filter(|_| varies_by.clone().any(|name| name == "accept"));
     let is_needed = page.starts_with('/')

@@ -38,6 +38,7 @@ use rule_engine::{
     public_endpoints::PublicEndpoints,
     rules::{CompiledSite, access},
 };
+use runtime::headers::HeaderText as _;
 use serde::Serialize;
 use serve::visitor::{Scheme, Visitor};
 use site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown};
@@ -585,7 +586,7 @@ impl StoredReport {
         };
         let window =
             policy::stale_if_error(&head.freshness, &CacheControl::default(), request.rules);
-        let text = |name| Some(head.headers.get(name)?.to_str().ok()?.to_owned());
+        let text = |name| Some(head.headers.text(name)?.to_owned());
         Self {
             tier: match entry.body {
                 entry::Body::Whole(_) => "memory",

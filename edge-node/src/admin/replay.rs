@@ -22,6 +22,7 @@ use rule_engine::{
         origin_plan::OriginPlan,
     },
 };
+use runtime::headers::HeaderText as _;
 use serve::visitor::Visitor;
 use site::access::Action;
 use upstream::origin::wants_event_stream;
@@ -264,6 +265,5 @@ pub(super) fn media_type(headers: &HeaderMap) -> String {
 
 /// Returns the first value of a header; empty if there is none.
 pub(super) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
-    let value = headers.get(name).and_then(|value| value.to_str().ok());
-    value.unwrap_or_default()
+    headers.text(name).unwrap_or_default()
 }

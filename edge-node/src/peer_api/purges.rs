@@ -9,7 +9,7 @@ use cache::entry::Entry;
 use http::{HeaderMap, Request, Response, StatusCode};
 use membership::node::NodeId;
 use purge::{Record, SCOPES_MAX};
-use runtime::timer::TimeLimit;
+use runtime::{headers::HeaderText as _, timer::TimeLimit};
 use serve::{Connection, body::RequestBody};
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -131,8 +131,7 @@ impl PeerApi {
     /// Checks whether this node may have missed a purge. If so, it refuses requests for the current version of an
     /// object.
     pub(super) fn may_have_missed_purges(&self, headers: &HeaderMap) -> bool {
-        let site = headers.get(protocol::SITE_HEADER);
-        let site = site.and_then(|site| site.to_str().ok()).unwrap_or_default();
+        let site = headers.text(protocol::SITE_HEADER).unwrap_or_default();
         !self.purges.is_sure_of(site)
     }
 

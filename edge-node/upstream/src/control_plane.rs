@@ -22,7 +22,7 @@ use link::{
     auth::{self, Signer},
     envelope,
 };
-use runtime::{clock::Clock, timer::TimeLimit};
+use runtime::{clock::Clock, headers::HeaderText as _, timer::TimeLimit};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use wire::CopyVersion;
@@ -317,8 +317,7 @@ impl ControlPlanes {
         let Some(secret) = &self.secret else {
             return Ok(());
         };
-        let mac = document.head.headers.get(wire::MAC_HEADER);
-        let mac = mac.and_then(|mac| mac.to_str().ok());
+        let mac = document.head.headers.text(wire::MAC_HEADER);
         let mac = mac.ok_or_else(|| format!("the {what} is not signed"))?;
         if !auth::verify_document(secret, path, &document.body, mac) {
             return Err(format!(

@@ -78,8 +78,7 @@ pub use self::{
     fetch::{FIRST_PIECES, NO_PIECES},
     headers::{
         AUTHORS_HEADER, HOST_HEADER, PORT_HEADER, RESULT_HEADER, SCHEME_HEADER, SITE_HEADER,
-        TARGET_HEADER, WantedPieces, encode_manifest_prefix, parse_header, set_age, url_headers,
-        wanted_pieces,
+        TARGET_HEADER, WantedPieces, encode_manifest_prefix, set_age, url_headers, wanted_pieces,
     },
     hold::PeerObject,
     pieces::PieceStream,

@@ -11,7 +11,7 @@ use std::{
 use api_client::{Client, ClientLimits, read_body};
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, header};
-use runtime::{clock::Clock, net::Net};
+use runtime::{clock::Clock, headers::HeaderText as _, net::Net};
 use tls::client::Connector;
 use tokio::time::timeout;
 
@@ -81,7 +81,7 @@ impl Transport {
 
     /// Returns `Retry-After` of a response, in Unix seconds.
     pub(super) fn retry_at_s_of(&self, response: &Response<Bytes>) -> Option<u64> {
-        let value = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?;
+        let value = response.headers().text(header::RETRY_AFTER)?;
         let now_s = self.clock.unix_ms().div_ceil(1000);
         Some(parse_retry_after(value, now_s)?.min(now_s + RETRY_AFTER_S_MAX))
     }

@@ -1,6 +1,7 @@
 //! The identity of a control plane's store, and the state of a store that an edge has a copy of.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use runtime::headers::HeaderText as _;
 use serde::{Deserialize, Serialize};
 
 /// The number of low bits of an identity that hold the store's creation time, in Unix milliseconds.
@@ -78,7 +79,7 @@ impl CopyVersion {
 
     /// Reads it from the headers of a request.
     pub fn read(headers: &HeaderMap) -> Option<Self> {
-        let (store, version) = headers.get(COPY_HEADER)?.to_str().ok()?.split_once(' ')?;
+        let (store, version) = headers.text(COPY_HEADER)?.split_once(' ')?;
         Some(Self {
             store: StoreId(store.parse().ok()?),
             version: version.parse().ok()?,

@@ -1,6 +1,7 @@
 //! Which responses this node compresses, in which coding, and with which headers (RFC 9110 §8.4, §12.5.3). Pure.
 
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use runtime::headers::HeaderText as _;
 use site::compression::{Coding, Compression};
 
 use super::etag;
@@ -91,8 +92,7 @@ pub fn is_compressible(
 
 /// Checks whether the origin compressed a response whose media type is usually compressed on demand.
 pub fn is_compressed_by_origin(compression: &Compression, headers: &HeaderMap) -> bool {
-    let media = headers.get(header::CONTENT_TYPE);
-    let media = media.and_then(|media| media.to_str().ok());
+    let media = headers.text(header::CONTENT_TYPE);
     headers.contains_key(header::CONTENT_ENCODING)
         && media.is_some_and(|media| compression.covers(media, None))
 }

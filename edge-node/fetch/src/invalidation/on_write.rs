@@ -6,7 +6,7 @@ use std::{collections::HashMap, sync::Mutex, time::Duration};
 use http::{HeaderMap, Method, StatusCode, header};
 use purge::Scope;
 use rule_engine::rules::PAGE_TAG;
-use runtime::{sync::locked, token_bucket::TokenBucket};
+use runtime::{headers::HeaderText as _, sync::locked, token_bucket::TokenBucket};
 use tokio::time::{Instant, sleep};
 
 use super::Invalidation;
@@ -89,14 +89,15 @@ fn has_revalidated_pages(response: &HeaderMap) -> bool {
 
 /// Checks whether the origin has carried out a write, as far as its response shows.
 fn is_accepted_write(method: &Method, status: StatusCode, response: &HeaderMap) -> bool {
-    let text = |name| response.get(name).and_then(|value| value.to_str().ok());
     let is_login = |location: &str| LOGIN_MARKS.iter().any(|mark| location.contains(mark));
     // A POST can be a read, by a method override. WordPress lists the methods that the visitor may use.
     let is_read = |method: &str| ["GET", "HEAD", "OPTIONS"].contains(&method.trim());
     !method.is_safe()
         && matches!(status.as_u16(), 200..=299 | 302 | 303)
-        && !text(header::LOCATION).is_some_and(is_login)
-        && !text(header::ALLOW).is_some_and(|methods| methods.split(',').all(is_read))
+        && !response.text(header::LOCATION).is_some_and(is_login)
+        && !response
+            .text(header::ALLOW)
+            .is_some_and(|methods| methods.split(',').all(is_read))
 }
 
 #[cfg(test)]

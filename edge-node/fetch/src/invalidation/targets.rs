@@ -2,6 +2,7 @@
 //! `Content-Location` (RFC 9111 §4.4) and WebDAV's `Destination`, if they have the same origin. Does no I/O.
 
 use http::{HeaderMap, Method, StatusCode, Uri, header};
+use runtime::headers::HeaderText as _;
 use settings::path::without_dot_segments;
 
 /// Returns the path and query of every same-origin URL in `response_headers`, resolved against the request
@@ -14,7 +15,7 @@ pub(crate) fn same_origin_urls<'a>(
     let names = [header::LOCATION, header::CONTENT_LOCATION];
     let values = names
         .into_iter()
-        .filter_map(|name| response_headers.get(name)?.to_str().ok());
+        .filter_map(|name| response_headers.text(name));
     values.filter_map(move |reference| resolve(reference, target, host))
 }
 

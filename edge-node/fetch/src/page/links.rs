@@ -7,7 +7,7 @@ use cache::{Cache, entry::Entry};
 use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
 use http::{HeaderMap, Uri, header};
 use pages::is_plain;
-use runtime::{task::spawn_blocking, timer::TimeLimit};
+use runtime::{headers::HeaderText as _, task::spawn_blocking, timer::TimeLimit};
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
 use crate::{
@@ -38,8 +38,7 @@ pub(crate) struct Format {
 impl Format {
     /// Returns the format of a response with these headers, if it is HTML, CSS or JavaScript.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
-        let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let parse = match text_of(header::CONTENT_TYPE)?.split(';').next()? {
+        let parse = match headers.text(header::CONTENT_TYPE)?.split(';').next()? {
             "text/html" => html_links,
             "text/css" => css_links,
             "text/javascript" | "application/javascript" => module_links,

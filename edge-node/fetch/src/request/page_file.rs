@@ -10,6 +10,7 @@ use cache::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use pages::Delivery;
 use rule_engine::{ResolvedSite, rules::access::AccessVerdict};
+use runtime::headers::HeaderText as _;
 use serve::visitor::{Visitor, identity::Identity};
 use upstream::shield::page_files::{FileKind, PageFile};
 
@@ -185,9 +186,7 @@ pub(crate) fn is_plain_file(target: &str) -> bool {
 
 /// Returns the `Accept` with which the browser that sent these `headers` requests images. Origins choose formats by it.
 fn image_accept(headers: &HeaderMap) -> &'static str {
-    let agent = headers
-        .get(header::USER_AGENT)
-        .and_then(|agent| agent.to_str().ok());
+    let agent = headers.text(header::USER_AGENT);
     let has = |product| agent.is_some_and(|agent| agent.contains(product));
     if has("Firefox/") {
         "image/avif,image/webp,image/png,image/svg+xml,image/*;q=0.8,*/*;q=0.5"

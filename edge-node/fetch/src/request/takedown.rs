@@ -7,7 +7,10 @@ use cache::entry::{Body, Entry};
 use http::{HeaderMap, Uri};
 use object::manifest::{Manifest, PIECE_BYTES, PieceHash, content_hash};
 use rule_engine::rules::{CompiledSite, access::AccessVerdict};
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    headers::HeaderText as _,
+    request_error::{Kind, ServeError},
+};
 use tracing::{debug, info};
 use upstream::shield::protocol;
 
@@ -109,8 +112,7 @@ impl TakedownCheck {
     /// Checks whether a node's request is for taken-down content: by the URL in its `headers`, and by the body
     /// hash of `entry`, if given.
     pub fn is_taken_down(&self, headers: &HeaderMap, entry: Option<&Entry>) -> bool {
-        let text = |name: &str| headers.get(name)?.to_str().ok();
-        let Some(host) = text(protocol::HOST_HEADER) else {
+        let Some(host) = headers.text(protocol::HOST_HEADER) else {
             return false;
         };
         let sites = self.0.sites.load();
@@ -125,7 +127,9 @@ impl TakedownCheck {
         if hash.is_some_and(|hash| takedowns.of_body(&hash).is_some()) {
             return true;
         }
-        let target = text(protocol::TARGET_HEADER).and_then(|target| target.parse().ok());
+        let target = headers
+            .text(protocol::TARGET_HEADER)
+            .and_then(|target| target.parse().ok());
         target.is_some_and(|target: Uri| is_url_taken_down(&selected.site, &target, &selected.host))
     }
 

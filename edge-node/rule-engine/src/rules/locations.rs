@@ -1,6 +1,7 @@
 //! Changes to the path of a redirect within a site: rewrites are reversed, and signed links keep their token. No I/O.
 
 use http::{HeaderMap, HeaderValue, header};
+use runtime::headers::HeaderText as _;
 use serve::visitor::{Scheme, Visitor};
 use site::{redirects::RequestUrl, signed::SignedLink};
 
@@ -19,7 +20,7 @@ impl CompiledSite {
         headers: &mut HeaderMap,
     ) {
         for name in [header::LOCATION, header::CONTENT_LOCATION, header::REFRESH] {
-            let Some(value) = headers.get(&name).and_then(|value| value.to_str().ok()) else {
+            let Some(value) = headers.text(&name) else {
                 continue;
             };
             let (delay, location) = if name == header::REFRESH {

@@ -15,7 +15,7 @@ use h2::{
     server::{Builder, SendResponse},
 };
 use http::{Request, header::CONTENT_LENGTH};
-use runtime::receive_window::WINDOW_MIN;
+use runtime::{headers::HeaderText as _, receive_window::WINDOW_MIN};
 use tokio::time::sleep;
 
 use self::exchange::Exchange;
@@ -103,10 +103,7 @@ fn start_exchange(
     let interim = StreamInterimQueue::default();
     let body = (!stream.is_end_stream()).then(|| Http2Body {
         stream: Some(stream),
-        remaining: parts
-            .headers
-            .get(CONTENT_LENGTH)
-            .and_then(|value| value.to_str().ok()?.parse().ok()),
+        remaining: parts.headers.parsed(CONTENT_LENGTH),
         window: limits.windows.window(WINDOW_MIN),
         lingers: !limits.gated,
         send_continue: expects_continue(&parts.headers).then(|| interim.clone()),

@@ -1,6 +1,7 @@
 //! What a request or a response says about its client. Pure.
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use runtime::headers::HeaderText as _;
 
 /// Parts of the URLs at which applications sign users in, in lower case.
 const LOGIN_WORDS: [&str; 9] = [
@@ -138,8 +139,7 @@ pub(super) fn may_be_session(value: &[u8]) -> bool {
 }
 
 fn text(headers: &HeaderMap, name: header::HeaderName) -> &str {
-    let value = headers.get(name).map(HeaderValue::to_str);
-    value.and_then(Result::ok).unwrap_or_default()
+    headers.text(name).unwrap_or_default()
 }
 
 #[cfg(test)]

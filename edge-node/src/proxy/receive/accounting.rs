@@ -7,7 +7,10 @@ use cache::Source;
 use http::{Request, Response, StatusCode, Version, header, uri};
 use metrics::RequestOutcome;
 use rule_engine::Sites;
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    headers::HeaderText as _,
+    request_error::{Kind, ServeError},
+};
 use serve::{
     Connection, ConnectionInfo, UnservedRecorder,
     connection::{
@@ -48,9 +51,7 @@ impl Proxy {
         let draft = visitors.filter(|_| is_recording).map(|visitors| {
             let uri = request.uri();
             let authority = uri.authority().map(uri::Authority::as_str);
-            let host = headers
-                .get(header::HOST)
-                .and_then(|host| host.to_str().ok());
+            let host = headers.text(header::HOST);
             let target = uri.path_and_query().map(uri::PathAndQuery::as_str);
             let host = authority.or(host).unwrap_or_default();
             let (address, scheme) = visitors.source_of(headers);

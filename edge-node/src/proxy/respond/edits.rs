@@ -10,7 +10,10 @@ use rule_engine::{
         access::AccessRefusal, headers::set, navigation::accepts_html, response_edits::make_private,
     },
 };
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    headers::HeaderText as _,
+    request_error::{Kind, ServeError},
+};
 use site::signed::SignedLink;
 
 use super::body::Payload;
@@ -226,9 +229,7 @@ fn page(title: &str, body: &str, footer: &str) -> Bytes {
 /// Edits the response to a signed link: a redirect within the site keeps the token, and other hosts do not learn it.
 fn edit_for_link(request: &SiteRequest, link: &SignedLink, headers: &mut HeaderMap) {
     hide_referrer(headers);
-    let location = headers
-        .get(header::LOCATION)
-        .and_then(|url| url.to_str().ok());
+    let location = headers.text(header::LOCATION);
     let visitor = &request.client.visitor;
     let host = &request.object.host;
     let signed = location.and_then(|url| request.site.sign_location(link, visitor, host, url));

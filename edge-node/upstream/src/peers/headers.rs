@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use object::manifest::PieceHash;
-use runtime::clock::millis;
+use runtime::{clock::millis, headers::HeaderText as _};
 
 /// Request: the site's name.
 pub const SITE_HEADER: &str = "cdn-site";
@@ -143,11 +143,6 @@ pub fn wanted_pieces(headers: &HeaderMap) -> Option<WantedPieces> {
     Some(WantedPieces { pieces, hash })
 }
 
-/// Parses a header value; `None` if the header is absent or malformed.
-pub fn parse_header<T: FromStr>(headers: &HeaderMap, name: &str) -> Option<T> {
-    headers.get(name)?.to_str().ok()?.parse().ok()
-}
-
 /// Encodes the length-prefixed manifest that precedes the pieces in a response body.
 pub fn encode_manifest_prefix(manifest: &[u8]) -> Bytes {
     let mut head = BytesMut::with_capacity(size_of::<u32>() + manifest.len());
@@ -164,7 +159,7 @@ pub fn set_age(headers: &mut HeaderMap, age: Duration) {
 
 /// Returns the object's age from the response headers.
 pub(super) fn age_of(headers: &HeaderMap) -> Option<Duration> {
-    let seconds = || parse_header(headers, header::AGE.as_str()).map(Duration::from_secs);
-    let ms = parse_header(headers, AGE_MS_HEADER);
+    let seconds = || headers.parsed(header::AGE).map(Duration::from_secs);
+    let ms = headers.parsed(AGE_MS_HEADER);
     ms.map(Duration::from_millis).or_else(seconds)
 }

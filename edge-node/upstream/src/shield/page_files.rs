@@ -14,6 +14,7 @@ use std::{collections::HashMap, time::Duration};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use membership::node::NodeId;
+use runtime::headers::HeaderText as _;
 use tokio::sync::mpsc;
 
 pub use super::protocol::page_file::{
@@ -53,7 +54,7 @@ impl Needs {
     /// Reads the headers of a request.
     pub fn parse(headers: &HeaderMap, is_player: bool) -> Self {
         let fingerprints = |name| {
-            let members = headers.get(name)?.to_str().ok()?.split(',');
+            let members = headers.text(name)?.split(',');
             Some(Vec::from_iter(
                 members.filter_map(|hex| u32::from_str_radix(hex, 16).ok()),
             ))

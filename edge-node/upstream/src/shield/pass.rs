@@ -22,7 +22,7 @@ use http_body::Body as _;
 use http_body_util::BodyStream;
 use membership::node::NodeId;
 use object::key::Key;
-use runtime::{causes::error_chain, timer::TimeLimit};
+use runtime::{causes::error_chain, headers::HeaderText as _, timer::TimeLimit};
 use site::Site;
 use tokio::time::Instant;
 use tracing::debug;
@@ -341,7 +341,7 @@ impl PassedRequest {
             .path()
             .strip_prefix(wire::PASS)?
             .strip_prefix('/')?;
-        let text = |name| Some(parts.headers.get(name)?.to_str().ok()?.to_owned());
+        let text = |name| Some(parts.headers.text(name)?.to_owned());
         let (method, target) = protocol::split(parts.headers.get(REQUEST_HEADER)?, b' ')?;
         let request = Request::builder().method(method).uri(target.as_bytes());
         let mut request = request

@@ -8,7 +8,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
 use object::key::Key;
 use purge::Position;
-use runtime::forwarded::Scheme;
+use runtime::{forwarded::Scheme, headers::HeaderText as _};
 
 use super::invalid_response;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     origin::overload::standing::Claim,
     peers::{
         HOST_HEADER, PORT_HEADER, PeerError, SCHEME_HEADER, SITE_HEADER, TARGET_HEADER,
-        may_reach_peers, parse_header,
+        may_reach_peers,
     },
     shield::route::ShieldTarget,
 };
@@ -202,7 +202,7 @@ pub(super) fn set_next_header(shield: &ShieldTarget, headers: &mut HeaderMap) {
 /// Returns the visitor's address in a request: unspecified if the requester sent `unknown`, and `None` without a valid
 /// header.
 pub fn parse_visitor(headers: &HeaderMap) -> Option<IpAddr> {
-    match headers.get(VISITOR_HEADER)?.to_str().ok()? {
+    match headers.text(VISITOR_HEADER)? {
         "unknown" => Some(Ipv4Addr::UNSPECIFIED.into()),
         address => address.parse().ok(),
     }
@@ -210,7 +210,7 @@ pub fn parse_visitor(headers: &HeaderMap) -> Option<IpAddr> {
 
 /// Returns the visitor's claim in a request, if it has a valid one.
 pub fn parse_claim(headers: &HeaderMap) -> Option<Claim> {
-    parse_header(headers, CLAIM_HEADER)
+    headers.parsed(CLAIM_HEADER)
 }
 
 /// Checks whether the request addresses this node as the second shield.
@@ -293,18 +293,18 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
 
 /// Returns the first piece that the requester's copy lacks; 0 if the header is absent.
 pub fn parse_first_piece(headers: &HeaderMap) -> u32 {
-    parse_header(headers, FROM_HEADER).unwrap_or(0)
+    headers.parsed(FROM_HEADER).unwrap_or(0)
 }
 
 /// Returns the confirmed version whose body is requested, if any.
 pub fn parse_confirmed(headers: &HeaderMap) -> Option<Key> {
-    parse_header(headers, CONFIRMED_HEADER)
+    headers.parsed(CONFIRMED_HEADER)
 }
 
 /// Returns the requested slice; `None` for a whole object.
 pub fn parse_slice(headers: &HeaderMap) -> Option<Slice> {
     let (piece, whole) = parse_pair(headers, SLICE_HEADER)?;
-    let wanted_end = parse_header(headers, SLICES_END_HEADER).unwrap_or(0);
+    let wanted_end = headers.parsed(SLICES_END_HEADER).unwrap_or(0);
     Some(Slice {
         piece,
         whole,
@@ -320,7 +320,7 @@ pub fn parse_purge_position(headers: &HeaderMap) -> Position {
 
 /// Parses a header with two comma-separated values.
 fn parse_pair<A: FromStr, B: FromStr>(headers: &HeaderMap, name: &str) -> Option<(A, B)> {
-    let (one, other) = headers.get(name)?.to_str().ok()?.split_once(',')?;
+    let (one, other) = headers.text(name)?.split_once(',')?;
     Some((one.parse().ok()?, other.parse().ok()?))
 }
 
@@ -330,7 +330,7 @@ pub fn parse_scheme_and_port(headers: &HeaderMap) -> (Scheme, Option<u16>) {
         Some(scheme) if scheme == Scheme::Https.label() => Scheme::Https,
         _ => Scheme::Http,
     };
-    (scheme, parse_header(headers, PORT_HEADER))
+    (scheme, headers.parsed(PORT_HEADER))
 }
 
 /// Returns the headers of an anonymous request: those that select a variant, and the nodes that the request has been
