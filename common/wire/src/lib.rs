@@ -29,51 +29,18 @@ use serde::{Deserialize, Serialize};
 use site::SiteSet;
 
 pub use self::{
-    certificates::{
-        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES, CERTIFICATES_MAX, CaAge, CertificateKind,
-        CertificatePage, CertificatePut, CertificatePutResponse, CertificateState,
-        CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES, SealedCertificate,
-    },
-    dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, ZoneRecord, acme_challenge_name},
-    inspection::spread::{Spread, UrlTag, VisitorTag},
-    inspection::{
-        ALL_ORIGINS, AddressFileProblem, CredentialName, EXPLAIN, EdgeHealth, ExplainResponse,
-        HEALTH, HEALTH_PROBLEMS_MAX, LostHits, METRICS, ORIGIN_PROBE, OriginProblem, Outage,
-        Overload, RefusedLink, Regression, Remedy, ShapeShare, StoredObject, origin_id,
-    },
-    join::{
-        ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
-    },
-    last_change::{LastChange, LastChanges, fingerprint_of},
-    misbehaviour_reports::{
-        AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
-        MISBEHAVIOUR_REPORTS, MisbehaviourReport,
-    },
-    preview::{
-        DRAFT_BYTES_MAX, EdgePreview, Effect, Example, NOTHING_TRIED, PREVIEW, Preview, Severity,
-        SiteDraft, TRIAL_URLS_MAX,
-    },
-    recovery::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, Copies, StoredSiteSet},
-    registry::{
-        SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SiteVersion,
-        SitesPut, SitesPutResponse,
-    },
-    requests::{
-        CacheFilter, EdgeRequests, Grouping, REQUEST_ROWS_MAX, REQUESTS, RecentRequest,
-        RequestFilter, RequestRow, RuleCount, SAMPLE_QUERY_BYTES_MAX, SampleQuery,
-    },
-    trust::store_id::{CopyVersion, StoreId, version_time_ms},
-    trust::{
-        ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode,
-        SECRET, TRUST, TRUST_BYTES_MAX, TUNNEL, Trust, Tunnel, UNTRUSTED_MAX, WITHDRAWN_MAX,
-        withdrawal_id,
-    },
-    usage::{
-        Figures, LatencyHistogram, Machine, MissingEdge, NamedFigures, Part, Period, SHARES_MAX,
-        SUMMARIES, SUMMARIES_BYTES_MAX, SUMMARY_INTERVAL, Share, SiteSummary, Summaries,
-        SummariesAck, Summary, TOP, TRANSFERS_MAX, TopResponse, Traffic, Transfer, USAGE,
-        UsageResponse,
-    },
+    certificates::*,
+    dns::*,
+    inspection::{spread::*, *},
+    join::*,
+    last_change::*,
+    misbehaviour_reports::*,
+    preview::*,
+    recovery::*,
+    registry::*,
+    requests::*,
+    trust::{store_id::*, *},
+    usage::*,
 };
 
 /// Peer listener: `GET {HOLD}/{key as 32 hex digits}` requests an object from the cache only, without a fetch.
