@@ -100,11 +100,6 @@ impl Client {
         self.0.acme.directories()
     }
 
-    /// Returns the account key.
-    pub fn key(&self) -> &AccountKey {
-        &self.0.key
-    }
-
     /// Orders a certificate for `name`, with a challenge of this `kind`. For a renewal, `replaces` is the old certificate.
     ///
     /// The future is safe to drop: an unfinished order expires at the CA.

@@ -250,18 +250,6 @@ impl LatencyHistogram {
         bucket.min(Self::BUCKETS - 1)
     }
 
-    /// Counts a request.
-    pub fn count(&mut self, time: Duration) {
-        self.0[Self::bucket(time)] += 1;
-    }
-
-    /// Adds the counts of `other`.
-    pub fn merge(&mut self, other: &Self) {
-        for (mine, theirs) in self.0.iter_mut().zip(other.0) {
-            *mine = mine.saturating_add(theirs);
-        }
-    }
-
     /// Returns the number of requests.
     pub fn total(&self) -> u64 {
         self.0
@@ -578,7 +566,7 @@ mod tests {
         let mut waits = LatencyHistogram::default();
         assert_eq!(waits.percentile(0.5), 0.0);
         for ms in 1..=1_000 {
-            waits.count(Duration::from_millis(ms));
+            waits.0[LatencyHistogram::bucket(Duration::from_millis(ms))] += 1;
         }
         for share in [0.1, 0.5, 0.9, 0.99] {
             let found = waits.percentile(share);
@@ -586,10 +574,7 @@ mod tests {
             assert!((found / real - 1.0).abs() < 0.2, "{share}: {found}");
         }
         assert!(waits.percentile(0.0) <= waits.percentile(1.0));
-        let mut twice = waits;
-        twice.merge(&waits);
-        assert_eq!(twice.total(), 2_000);
-        assert_eq!(twice.percentile(0.5), waits.percentile(0.5));
+        assert_eq!(waits.total(), 1_000);
     }
 
     #[test]
