@@ -6,6 +6,7 @@ use clap::Parser;
 use control_plane::cli::{self, Arguments};
 
 /// The global allocator. The system allocator keeps the memory of every large request or hourly job.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

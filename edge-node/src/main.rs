@@ -274,6 +274,7 @@ impl ServeArgs {
 
 /// The global allocator. A miss allocates memory on one thread that another thread frees, moments or hours later. The
 /// system allocator is slower at that, and mimalloc retains several times as much free memory.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -72,6 +72,8 @@ fn start(mut arguments: Vec<String>) -> io::Result<std::convert::Infallible> {
         build.env_remove(name);
     }
     build.args(["build", "--locked", "--profile", "lab"]);
+    // jemalloc would take a tenth of the build time.
+    build.arg("--no-default-features");
     build.args(["--package", "tests", "--bin", "lab"]);
     build.args([
         "--manifest-path",
