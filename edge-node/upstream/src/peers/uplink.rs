@@ -51,10 +51,15 @@ impl Peers {
         best
     }
 
-    /// Returns the time that padding takes to `peer`, unless that is on this machine.
+    /// Returns the time that padding takes to `peer`, unless that is on this machine, or either node has used up its
+    /// traffic allowance.
     async fn send_padding(&self, peer: &NodeId) -> Option<Duration> {
         let view = self.view();
-        let address = self.address(view.node(peer)?);
+        let node = view.node(peer)?;
+        if node.steering.is_spent || view.node(self.me())?.steering.is_spent {
+            return None;
+        }
+        let address = self.address(node);
         if address
             .parse::<SocketAddr>()
             .is_ok_and(|at| at.ip().is_loopback())
