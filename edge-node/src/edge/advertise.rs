@@ -124,7 +124,7 @@ fn url(scheme: Scheme, configured: Option<&str>, listening: SocketAddr) -> io::R
     Ok(if address.contains("://") {
         address
     } else {
-        format!("{}://{address}", scheme)
+        format!("{scheme}://{address}")
     })
 }
 
