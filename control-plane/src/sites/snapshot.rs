@@ -186,9 +186,26 @@ pub(crate) struct Snapshot {
     /// The hash of `json`.
     hash: String,
     recent: RecentChanges,
-    /// The JSON for nodes that support only older site settings, by generation, if any site uses newer ones. Built on
-    /// first request.
-    legacy_json: Arc<OnceLock<BTreeMap<u32, Bytes>>>,
+    legacy_json: Arc<LegacyJson>,
+}
+
+/// The JSON for each older generation of site settings, where it differs. Each is built when a node first asks for it:
+/// building all would take most of the time of a change, and few clusters have such nodes.
+#[derive(Debug)]
+struct LegacyJson(Vec<OnceLock<Option<Bytes>>>);
+
+impl Default for LegacyJson {
+    fn default() -> Self {
+        Self(vec![OnceLock::new(); newest_generation() as usize])
+    }
+}
+
+impl LegacyJson {
+    fn get(&self, generation: u32, build: impl FnOnce(u32) -> Option<Bytes>) -> Option<&Bytes> {
+        let generation = generation.max(1);
+        let json = self.0.get(generation as usize)?;
+        json.get_or_init(|| build(generation)).as_ref()
+    }
 }
 
 /// A site as sent to edges. It is validated and serialized once, and shared by all snapshots in which it is unchanged.
@@ -201,8 +218,7 @@ struct PreparedSite {
     json: Vec<u8>,
     /// The JSON for readers without a token, if it differs from `json`.
     hidden_json: Option<Vec<u8>>,
-    /// The JSON for each older generation of site settings, where it differs from `json`.
-    legacy_json: BTreeMap<u32, Vec<u8>>,
+    legacy_json: LegacyJson,
 }
 
 impl PreparedSite {
@@ -211,12 +227,10 @@ impl PreparedSite {
         site.private_origins = allowed_private_origins(record, private).cloned();
         site.set_switches(record.switches.clone());
         site.check()?;
-        let before =
-            (1..newest_generation()).filter_map(|known| Some((known, site.json_for(known)?)));
         let json =
             |site: &Site| serde_json::to_vec(site).expect("sites are plain data with text keys");
         Ok(Self {
-            legacy_json: before.collect(),
+            legacy_json: LegacyJson::default(),
             hidden_json: Some(&site.hidden())
                 .filter(|hidden| **hidden != site)
                 .map(json),
@@ -232,7 +246,9 @@ impl PreparedSite {
 
     /// Returns the site as JSON for nodes that support site settings up to `generation`.
     fn json_for(&self, generation: u32) -> &[u8] {
-        self.legacy_json.get(&generation).unwrap_or(&self.json)
+        let build = |generation| self.site.json_for(generation).map(Bytes::from);
+        let legacy = self.legacy_json.get(generation, build);
+        legacy.map_or(&self.json[..], |json| &json[..])
     }
 
     /// Checks whether the site was prepared from this exact record, with the same allowed private origins.
@@ -456,23 +472,11 @@ impl Snapshot {
     /// Returns the site set as JSON for a node that supports site settings up to `generation`, or `None` if the node
     /// supports all settings in use.
     pub(crate) fn json_for(&self, generation: u32) -> Option<Bytes> {
-        if generation >= newest_generation() {
-            return None;
-        }
-        let before = self.legacy_json.get_or_init(|| {
-            let sites = || self.sites.iter();
-            let has =
-                |generation: &u32| sites().any(|site| site.legacy_json.contains_key(generation));
-            let all = (1..newest_generation()).filter(has).map(|generation| {
-                let json = set_json(
-                    self.version(),
-                    sites().map(|site| site.json_for(generation)),
-                );
-                (generation, json)
-            });
-            all.collect()
-        });
-        before.get(&generation.max(1)).cloned()
+        let build = |generation| {
+            let sites = self.sites.iter().map(|site| site.json_for(generation));
+            Some(set_json(self.version(), sites)).filter(|json| *json != self.json())
+        };
+        self.legacy_json.get(generation, build).cloned()
     }
 
     /// Returns the names of the sites that were added, changed or deleted since the set had the [hash](SetRecord::hash)
@@ -524,6 +528,14 @@ mod tests {
         set.sites[1].http = None;
         let earlier = first.json_for(1).unwrap();
         assert_eq!(serde_json::from_slice::<SiteSet>(&earlier).unwrap(), set);
+        let built = first.sites[1]
+            .legacy_json
+            .0
+            .iter()
+            .filter_map(OnceLock::get);
+        assert_eq!(built.count(), 1, "only the requested generation is built");
+        assert_eq!(first.json_for(0), Some(earlier));
+        assert_eq!(first.json_for(newest_generation() - 1), None);
 
         records.extend([record(site("c"))]);
         for private in [PrivateOrigins::All(true), PrivateOrigins::All(false)] {
