@@ -6,6 +6,7 @@ use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin},
     nodes::{
+        capacity,
         cluster::{Cluster, JSON, Node, Plan, set},
         process::eventually,
     },
@@ -273,6 +274,8 @@ async fn a_repeated_json_key_is_rejected() {
 /// Changing some sites must not copy and validate all others. Optimised builds take a few seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_sites_are_applied_in_seconds() {
+    // Unlike most nodes, these two are never idle.
+    capacity::reserve(capacity::nodes_max() / 2).await;
     let origin = Origin::start().await.unwrap();
     let cluster = cluster(1, &origin).await;
     let control = cluster.control.as_ref().unwrap();
