@@ -64,7 +64,9 @@ jobs:
         run: |
           docker exec debian apt-get install -qy gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
           docker exec debian rustup target add aarch64-unknown-linux-gnu
-          docker exec debian deploy/release --no-images --no-manual --out /var/tmp/programs
+          docker exec debian rustup component add llvm-tools
+          docker exec debian deploy/build target/amd64 x86_64
+          docker exec debian deploy/build target/arm64 aarch64
       # On the runner, whose engine can build images for both architectures.
       - name: Make the release
         if: github.ref_type == 'tag'
@@ -72,7 +74,7 @@ jobs:
           sudo apt-get update -q
           sudo apt-get install -qy qemu-user libc6-arm64-cross libgcc-s1-arm64-cross
           CARGO_TARGET_DIR=$RUNNER_TEMP deploy/release --url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download" \
-            amd64=target/x86_64-unknown-linux-gnu/dist arm64=target/aarch64-unknown-linux-gnu/dist
+            amd64=target/amd64 arm64=target/arm64
       - if: github.ref_type == 'tag'
         run: docker exec --env CI_RELEASE=dist debian .ci/run slow
       - if: github.ref_type == 'tag'
