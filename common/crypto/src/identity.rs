@@ -1,4 +1,4 @@
-//! A node's key pair, which identifies it on a [link](link) and as the author of what it signs.
+//! A node's key pair, which identifies it on a link and as the author of what it signs.
 //!
 //! A node generates its key on first start and stores it in its data directory. Gossip distributes the public key, so
 //! it needs no configuration.

@@ -164,7 +164,7 @@ pub struct NodeInfo {
     pub peer: String,
     /// The node's gossip address.
     pub gossip: String,
-    /// The key that identifies the node on [links](link); `None` for an older version that uses plaintext.
+    /// The key that identifies the node on links; `None` for an older version that uses plaintext.
     pub key: Option<PublicKey>,
     /// The node's lifecycle phase.
     pub phase: Phase,

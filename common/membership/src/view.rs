@@ -103,7 +103,7 @@ impl ClusterView {
         self.nodes().filter(|n| n.is_serving_edge())
     }
 
-    /// Checks whether any live node lacks support for [links](link).
+    /// Checks whether any live node lacks support for links.
     pub fn has_older(&self) -> bool {
         self.has_older
     }

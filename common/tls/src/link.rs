@@ -1,5 +1,5 @@
 //! TLS 1.3 between nodes. Each end presents its node's self-signed certificate and receives the other's.
-//! [`link`] decides whether to trust it.
+//! The crate `link` decides whether to trust it.
 //!
 //! Later connections resume a session, which saves both ends the signatures. A resumed session reuses the certificates
 //! from the first handshake. Certificates prove knowledge of the cluster secret, so all sessions are discarded when

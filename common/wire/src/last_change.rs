@@ -1,4 +1,4 @@
-//! The times by which [copies are merged](replica).
+//! The times by which the crate `replica` merges copies.
 
 use std::collections::BTreeMap;
 

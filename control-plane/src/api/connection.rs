@@ -21,6 +21,6 @@ impl LongLivedFlag {
     }
 }
 
-/// A marker for requests received over a [link](link).
+/// A marker for requests received over a [link].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OverLink;

@@ -26,7 +26,7 @@ impl StoreId {
     }
 
     /// Checks whether this store may remove items from a copy that came from the store `source`. Another store's items are
-    /// [merged](replica) with the copy, and it becomes the source once the copy has nothing newer.
+    /// merged with the copy, and it becomes the source once the copy has nothing newer.
     pub fn may_remove_from(self, source: Self) -> bool {
         self.is_none() || self == source
     }
