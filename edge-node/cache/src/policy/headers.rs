@@ -72,21 +72,7 @@ fn is_connection_specific(name: &HeaderName, named: &[HeaderName]) -> bool {
 /// Removes the headers that match `unwanted`. The others keep their order, in which they are forwarded;
 /// [`HeaderMap::remove`] would move the last one into the gap.
 pub fn remove(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool) {
-    if !headers.keys().any(&unwanted) {
-        return;
-    }
-    let all = std::mem::take(headers);
-    headers.reserve(all.len());
-    let mut current = None;
-    for (name, value) in all {
-        current = name.or(current);
-        let name = current
-            .as_ref()
-            .expect("a header's first value has its name");
-        if !unwanted(name) {
-            headers.append(name.clone(), value);
-        }
-    }
+    headers.retain_names(|name| !unwanted(name));
 }
 
 /// Returns the response headers to store. `targets` are the site's targeted cache-control headers (RFC 9213 §2.2).
@@ -250,6 +236,27 @@ mod tests {
         ]);
         strip_hop_by_hop(&mut headers);
         assert_eq!(headers, map(&[("x-yours", "3"), ("trailer", "x-checksum")]));
+    }
+
+    proptest! {
+        #[test]
+        fn removal_keeps_the_order_and_values_of_other_headers(
+            lines in prop::collection::vec(("via|age|[a-d]{1,2}", "[0-9]{3}"), 0..40),
+            unwanted in prop::collection::vec("via|age|[a-d]{1,2}", 0..12),
+        ) {
+            let is_unwanted = |name: &str| unwanted.iter().any(|other| other == name);
+            let mut lines = Vec::from_iter(lines.iter().map(|(name, value)| (&**name, &**value)));
+            let mut headers = map(&lines);
+            remove(&mut headers, |name| is_unwanted(name.as_str()));
+            for (name, _) in &lines {
+                let values = lines.iter().filter(|(other, _)| other == name && !is_unwanted(name));
+                let found = headers.get_all(name.to_uppercase());
+                prop_assert!(found.iter().eq(values.map(|(_, value)| value)), "{name}");
+            }
+            lines.retain(|(name, _)| !is_unwanted(name));
+            let expected = map(&lines);
+            prop_assert_eq!(Vec::from_iter(&headers), Vec::from_iter(&expected));
+        }
     }
 
     #[test]
