@@ -28,4 +28,4 @@ pub mod task;
 pub mod timer;
 pub mod token_bucket;
 
-pub use task::spawn;
+pub use task::{boxed, spawn};

@@ -13,6 +13,12 @@ pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) 
     tokio::spawn(Box::pin(work) as BoxFuture<T>)
 }
 
+/// Like [`Box::pin`], for a large future: its memory is allocated first, so that it is built there instead of being copied.
+pub fn boxed<F: Future>(work: impl FnOnce() -> F) -> Pin<Box<F>> {
+    let memory = Box::new_uninit();
+    Box::into_pin(Box::write(memory, work()))
+}
+
 /// Like [`tokio::task::spawn_blocking`]: the work starts at once, and goes on if the future is dropped.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,

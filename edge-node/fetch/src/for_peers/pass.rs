@@ -81,7 +81,7 @@ async fn fetch(
             .map(|()| None);
     };
     let (mut parts, body) = request.into_parts();
-    header_case::unpack(&mut parts.headers, &mut parts.extensions).await;
+    header_case::unpack(&mut parts.headers, &mut parts.extensions);
     let mut request = Request::from_parts(parts, body);
     let mut from_visitor = None;
     if request.headers().contains_key(header::UPGRADE) {
@@ -94,18 +94,12 @@ async fn fetch(
         request.extensions_mut().insert(applicant);
     }
     let when_full = WhenFull::for_response_to(request.method());
-    let fetching = last_hop::fetch(
-        &services.upstream.origins,
-        SiteObject {
-            site,
-            key,
-            host: &host,
-        },
-        Selection::of(&site.config, request.method(), request.headers()),
-        request,
-        slot,
-    );
-    let mut response = match out.wait(Box::pin(fetching)).await? {
+    let origins = &services.upstream.origins;
+    let host = &host;
+    let object = SiteObject { site, key, host };
+    let selection = Selection::of(&site.config, request.method(), request.headers());
+    let fetching = runtime::boxed(|| last_hop::fetch(origins, object, selection, request, slot));
+    let mut response = match out.wait(fetching).await? {
         Ok(response) => response,
         Err(error) => {
             return out
@@ -122,8 +116,9 @@ async fn fetch(
         None
     });
     server_timing::add_hop(services, &site.config, started_ms, response.headers_mut());
-    let extensions = response.extensions().clone();
-    header_case::pack(response.headers_mut(), &extensions).await;
+    let (mut parts, body) = response.into_parts();
+    header_case::pack(&mut parts.headers, &parts.extensions);
+    let response = Response::from_parts(parts, body);
     let length = response.body().size_hint().exact();
     let head = ResponseHead::of(&response, length);
     out.send(&[Frame::Private(Box::new(head))]).await?;

@@ -1,31 +1,22 @@
-//! Carries the case of header names across a link, where HTTP/2 would lose it. hyper keeps the case in a private
-//! extension, so this file has hyper write and parse a message in memory to read and create that extension.
+//! Carries the case of header names across a link, where HTTP/2 would lose it.
 
 use bytes::Bytes;
-use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Request};
-use http_body_util::Empty;
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-use super::{HEAD_BYTES_MAX, opener::http1_builder};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use hyper::ext::HeaderCaseMap;
+use wire::HEADER_COUNT_MAX;
 
 /// The header that lists a message's header names in their original case, separated by commas.
 const CASE_HEADER: HeaderName = HeaderName::from_static("cdn-case");
 
 /// Adds `cdn-case` to the `headers` of a message that hyper has parsed, if any name has an upper-case letter.
-pub async fn pack(headers: &mut HeaderMap, extensions: &Extensions) {
+pub fn pack(headers: &mut HeaderMap, extensions: &Extensions) {
     headers.remove(CASE_HEADER);
-    let mut request = Request::new(Empty::new());
-    *request.extensions_mut() = extensions.clone();
-    for (name, _) in &*headers {
-        request.headers_mut().append(name, 0.into());
-    }
-    let (written, _) = exchange(request, "").await.unwrap_or_default();
-    let names = written
-        .lines()
-        .filter_map(|line| Some(line.split_once(':')?.0));
-    let names = Vec::from_iter(names).join(",");
-    if names.bytes().any(|byte| byte.is_ascii_uppercase())
+    let Some(HeaderCaseMap(spellings)) = extensions.get() else {
+        return;
+    };
+    let names = headers.keys().flat_map(|name| spellings.get_all(name));
+    let names = Vec::from_iter(names.map(|name| &name[..])).join(&b',');
+    if names.iter().any(u8::is_ascii_uppercase)
         && let Ok(names) = HeaderValue::try_from(names)
     {
         headers.insert(CASE_HEADER, names);
@@ -33,29 +24,43 @@ pub async fn pack(headers: &mut HeaderMap, extensions: &Extensions) {
 }
 
 /// Removes `cdn-case` from `headers`, and adds the extension that makes hyper write the names in that case.
-pub async fn unpack(headers: &mut HeaderMap, extensions: &mut Extensions) {
+pub fn unpack(headers: &mut HeaderMap, extensions: &mut Extensions) {
     let Some(names) = headers.remove(CASE_HEADER) else {
         return;
     };
-    let names = names.to_str().unwrap_or_default().split(',');
-    let lines: String = names.flat_map(|name| [name, ": 0\r\n"]).collect();
-    if let Some((_, case)) = exchange(Request::new(Empty::new()), &lines).await {
-        extensions.extend(case);
+    let names = Bytes::copy_from_slice(names.as_bytes());
+    let mut spellings = HeaderMap::with_capacity(headers.len());
+    for spelling in names.split(|byte| *byte == b',').take(HEADER_COUNT_MAX) {
+        if let Ok(name) = HeaderName::from_bytes(spelling) {
+            spellings.append(name, names.slice_ref(spelling));
+        }
     }
+    extensions.insert(HeaderCaseMap(spellings));
 }
 
-/// Sends `request` to a server in memory that responds with these header `lines`. Returns the request as it was
-/// written, and the extensions of the response.
-async fn exchange(request: Request<Empty<Bytes>>, lines: &str) -> Option<(String, Extensions)> {
-    let (client, mut server) = tokio::io::duplex(HEAD_BYTES_MAX);
-    let (mut sender, connection) = http1_builder().handshake(TokioIo::new(client)).await.ok()?;
-    let serving = async move {
-        let mut written = Vec::new();
-        while !written.ends_with(b"\r\n\r\n") && server.read_buf(&mut written).await.ok()? > 0 {}
-        let response = format!("HTTP/1.1 204 No Content\r\n{lines}\r\n");
-        server.write_all(response.as_bytes()).await.ok()?;
-        String::from_utf8(written).ok()
-    };
-    let (response, written, _) = tokio::join!(sender.send_request(request), serving, connection);
-    Some((written?, response.ok()?.into_parts().0.extensions))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_spellings_of_present_headers_cross_a_link() {
+        for (received, sent) in [
+            ("ETag,X-a,x-A", Some("ETag,X-a,x-A")),
+            ("X-A,Connection,,x-a: 1", Some("X-A")),
+            ("etag,x-a", None),
+        ] {
+            let headers = [("etag", "1"), ("x-a", "2"), ("cdn-case", received)];
+            let parse =
+                |(name, value): (&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+            let mut headers: HeaderMap = HeaderMap::from_iter(headers.map(parse));
+            let mut extensions = Extensions::new();
+            unpack(&mut headers, &mut extensions);
+            assert!(!headers.contains_key(CASE_HEADER));
+            pack(&mut headers, &extensions);
+            let packed = headers
+                .get(CASE_HEADER)
+                .map(|names| names.to_str().unwrap());
+            assert_eq!(packed, sent, "{received}");
+        }
+    }
 }

@@ -272,7 +272,7 @@ fn tls_error(error: std::io::Error) -> SendError {
 }
 
 /// Configures HTTP/1.1 with our limits, preserving the case of header names.
-pub(super) fn http1_builder() -> http1::Builder {
+fn http1_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .max_buf_size(HEAD_READ_MAX)

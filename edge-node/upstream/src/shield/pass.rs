@@ -165,7 +165,7 @@ impl Shields {
             error = hang => Err(error.into()),
         };
         let (may_repeat, kind, detail) = match result {
-            Ok((head, frames)) => match response(head, frames, tunnel, replay).await {
+            Ok((head, frames)) => match response(head, frames, tunnel, replay) {
                 Ok(mut response) => {
                     if response.body().is_end_stream() {
                         return self.relayed(Ok(response), id);
@@ -208,9 +208,7 @@ impl Shields {
         replay: &Replay,
     ) -> Result<(ResponseHead, BodyReader), Failure> {
         let unsent = |error: &dyn ToString| Failure::Unsent(error.to_string());
-        let headers = packed(&site.name, host, parts)
-            .await
-            .map_err(|error| unsent(&error))?;
+        let headers = packed(&site.name, host, parts).map_err(|error| unsent(&error))?;
         let client = self.peers.client()?;
         let path = format!("{}/{key}", wire::PASS);
         let request = client.request_with(Method::POST, &relay.id, &relay.address, &path, headers);
@@ -259,7 +257,7 @@ fn relay_error(relay: &NodeId, kind: Fault, detail: impl ToString) -> OriginErro
 }
 
 /// Builds the origin's response from its `head` and the rest of `frames`. The body keeps `replay` until it is dropped.
-async fn response(
+fn response(
     head: ResponseHead,
     frames: BodyReader,
     tunnel: Option<Tunnel>,
@@ -270,7 +268,7 @@ async fn response(
     let is_switch = |status| status == StatusCode::SWITCHING_PROTOCOLS && tunnel.is_some();
     let head = head.into_response_if(|status| is_switch(status) || !status.is_informational())?;
     let (mut parts, ()) = head.into_parts();
-    header_case::unpack(&mut parts.headers, &mut parts.extensions).await;
+    header_case::unpack(&mut parts.headers, &mut parts.extensions);
     let mut head = Response::from_parts(parts, ());
     let (first, mut rest) = frames.into_rest();
     rest.expect(length, tunnel.is_some() || is_event_stream(head.headers()));
@@ -288,7 +286,7 @@ async fn response(
 }
 
 /// Builds the headers of the request to the relay.
-async fn packed(site: &str, host: &str, parts: &Parts) -> Result<HeaderMap, PeerError> {
+fn packed(site: &str, host: &str, parts: &Parts) -> Result<HeaderMap, PeerError> {
     let target = parts
         .uri
         .path_and_query()
@@ -313,7 +311,7 @@ async fn packed(site: &str, host: &str, parts: &Parts) -> Result<HeaderMap, Peer
         headers.insert(protocol::CLAIM_HEADER, claim);
     }
     let mut visitors = parts.headers.clone();
-    header_case::pack(&mut visitors, &parts.extensions).await;
+    header_case::pack(&mut visitors, &parts.extensions);
     protocol::pack_headers(&visitors, &mut headers)?;
     Ok(headers)
 }

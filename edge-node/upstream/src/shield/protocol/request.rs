@@ -141,14 +141,8 @@ pub(in crate::shield) fn pack_headers(
     packed: &mut HeaderMap,
 ) -> Result<(), PeerError> {
     for (name, value) in headers {
-        let header = HeaderValue::from_bytes(
-            &[
-                name.as_str().as_bytes(),
-                b":",
-                value.as_bytes().trim_ascii(),
-            ]
-            .concat(),
-        );
+        let parts = [name.as_ref(), &b":"[..], value.as_bytes().trim_ascii()];
+        let header = HeaderValue::try_from(parts.concat());
         let mut header = header.map_err(|e| invalid_response(e.to_string()))?;
         // Requests of different visitors share a connection, whose header compression must not reveal one visitor's
         // cookies to another.
@@ -160,7 +154,7 @@ pub(in crate::shield) fn pack_headers(
 
 /// Returns the visitor's headers that [`pack_headers`] has packed; `None` if one is malformed.
 pub(in crate::shield) fn unpack_headers(packed: &HeaderMap) -> Option<HeaderMap> {
-    let mut headers = HeaderMap::new();
+    let mut headers = HeaderMap::with_capacity(packed.len().min(HEADERS_MAX));
     for header in packed.get_all(FORWARDED_HEADER) {
         let (name, value) = split(header, b':')?;
         headers.append(HeaderName::from_bytes(name).ok()?, value);
