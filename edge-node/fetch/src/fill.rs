@@ -175,7 +175,7 @@ impl Fill {
     }
 
     fn start(self: Box<Self>, step: Step) -> RunningFill {
-        RunningFill::new(self.run(step))
+        RunningFill(DetachOnDrop::new(|| self.run(step)))
     }
 
     /// Runs the steps. The rarer ones are boxed, so that a miss at the origin does not pay for their futures.
@@ -191,7 +191,7 @@ impl Fill {
                 Step::End(end) => {
                     let own = mem::take(&mut self.own);
                     let is_from_origin = matches!(own, Own::Headers(_));
-                    let rest = DetachOnDrop::new(self.end(end, is_from_origin));
+                    let rest = DetachOnDrop::new(|| self.end(end, is_from_origin));
                     return Fetched { own, rest };
                 }
             }
@@ -327,7 +327,9 @@ impl Fill {
     /// response for this very request.
     async fn end(mut self: Box<Self>, end: End, is_from_origin: bool) {
         match end {
-            End::Store(object) => return Box::pin(self.store(*object, is_from_origin)).await,
+            End::Store(object) => {
+                return runtime::boxed(|| self.store(*object, is_from_origin)).await;
+            }
             End::FetchWhole(shield) => {
                 self.request = Arc::new(self.request.for_whole(self.fetcher.services.now()));
                 self.miss = Miss::new(self.miss.fwd);

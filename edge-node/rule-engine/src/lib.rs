@@ -209,6 +209,9 @@ impl Sites {
 
     /// Returns a visitor's address as far as the privacy settings of `host`'s site allow; unspecified if they hide it.
     pub fn visible_address(&self, visitor: IpAddr, host: &str) -> IpAddr {
+        if self.strictest_address == ClientAddress::Full {
+            return visitor.to_canonical();
+        }
         let site = self.map.select(host).map(|selected| selected.site);
         site.map_or(visitor, |site| forward::hop_client(visitor, &site.privacy))
     }

@@ -312,7 +312,7 @@ impl Listeners {
                 service_fn(move |request| {
                     let api = api.clone();
                     let connection = connection.clone();
-                    Box::pin(async move { api.handle(request, &connection).await })
+                    runtime::boxed(|| async move { api.handle(request, &connection).await })
                 })
             },
         ));
@@ -370,10 +370,7 @@ fn request_service(
                 proxy, connection, request,
             )))))
         } else {
-            // With its memory allocated first, the future is built in place instead of being copied there.
-            let memory = Box::new_uninit();
-            let responding = Box::write(memory, respond(proxy, connection, request));
-            Either::Right(Box::into_pin(responding))
+            Either::Right(runtime::boxed(|| respond(proxy, connection, request)))
         })
     })
 }

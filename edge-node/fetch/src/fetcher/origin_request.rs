@@ -370,7 +370,7 @@ impl Fetcher {
         let host = request.host_for_origin();
         let relay = (path == Path::Fastest).then(|| self.relay(request, &message));
         let result = if let Some(relay) = relay.flatten() {
-            Box::pin(self.send_through(relay, request, &host, message, slot, moment)).await
+            runtime::boxed(|| self.send_through(relay, request, &host, message, slot, moment)).await
         } else {
             let sending = self.send_to_origin(request, &host, message, slot);
             (sending.await).map(|message| UpstreamResponse::new(message, moment))

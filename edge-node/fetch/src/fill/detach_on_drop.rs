@@ -15,9 +15,9 @@ pub(super) struct DetachOnDrop<T: Default + Send + 'static>(
 );
 
 impl<T: Default + Send + 'static> DetachOnDrop<T> {
-    /// Wraps `work`, which starts at the first poll.
-    pub(super) fn new(work: impl Future<Output = T> + Send + 'static) -> Self {
-        Self(Some(Box::pin(work)))
+    /// Wraps the future that `work` returns, which starts at the first poll.
+    pub(super) fn new<F: Future<Output = T> + Send + 'static>(work: impl FnOnce() -> F) -> Self {
+        Self(Some(runtime::boxed(work)))
     }
 }
 

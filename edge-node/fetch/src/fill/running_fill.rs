@@ -15,7 +15,7 @@ use crate::fetcher::origin_request::UpstreamResponse;
 /// A fill that has started. When dropped, it continues in its own task: the client has disconnected, the body is still
 /// arriving, or the request need not wait. A fill that ends before that needs no task and no wake-up.
 #[derive(Default)]
-pub(crate) struct RunningFill(DetachOnDrop<Fetched>);
+pub(crate) struct RunningFill(pub(super) DetachOnDrop<Fetched>);
 
 /// The result of a fill's steps.
 #[derive(Default)]
@@ -39,10 +39,6 @@ pub(crate) enum Own {
 }
 
 impl RunningFill {
-    pub(super) fn new(steps: impl Future<Output = Fetched> + Send + 'static) -> Self {
-        Self(DetachOnDrop::new(steps))
-    }
-
     /// Drives the fill until the leader's `waiter` has the outcome. After a response for the leader alone, the fill may
     /// continue for the others.
     pub(crate) async fn outcome(self, waiter: FillWaiter) -> (FillOutcome, Own) {

@@ -53,7 +53,6 @@ pub(super) struct Object {
 }
 
 /// The body of an [`Object`].
-#[expect(clippy::large_enum_variant, reason = "the object is boxed")]
 pub(super) enum ObjectBody {
     /// That of the stored entry, which has been revalidated.
     Stored(Arc<Entry>),

@@ -28,7 +28,7 @@ const OVERTAKING_PIECES: u32 = 2;
 
 /// The source of a response whose pieces are stored.
 enum CollectedBody {
-    Origin(Box<OriginBody>, Box<SliceCollector>),
+    Origin(OriginBody, Box<SliceCollector>),
     /// The slices that other requests have fetched, and those after them.
     Slices(BodyStream),
 }
@@ -48,7 +48,7 @@ impl UpstreamResponse {
         };
         self.message.map(|body| {
             let length = body.size_hint().exact();
-            let body = CollectedBody::Origin(Box::new(body), collector);
+            let body = CollectedBody::Origin(body, collector);
             let frames = stream::unfold(body, CollectedBody::next);
             OriginBody::from_frames(frames, length)
         })

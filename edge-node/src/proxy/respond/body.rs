@@ -66,7 +66,7 @@ enum Content {
     Empty,
     Whole(Bytes),
     Stream(BodyStream),
-    Origin(Box<OriginBody>),
+    Origin(OriginBody),
 }
 
 impl Content {
@@ -85,9 +85,7 @@ impl Content {
                 .poll_next(context)
                 .map_ok(Frame::data)
                 .map_err(Into::into),
-            Self::Origin(body) => Pin::new(body.as_mut())
-                .poll_frame(context)
-                .map_err(Into::into),
+            Self::Origin(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
         }
     }
 
@@ -188,7 +186,7 @@ impl Payload {
             Content::Origin(body) => match body.whole() {
                 Some(bytes) => whole(bytes, encoder),
                 None => {
-                    let read = BodyDataStream::new(*body);
+                    let read = BodyDataStream::new(body);
                     stream(Box::pin(read.map_err(BodyError::other)), encoder)
                 }
             },
@@ -286,7 +284,7 @@ impl Payload {
     /// Creates a body that passes the origin's body through.
     pub(crate) fn origin(body: OriginBody, trace: Trace) -> Self {
         let length = body.size_hint().exact();
-        let mut payload = Self::new(Content::Origin(Box::new(body)), length, Some(trace));
+        let mut payload = Self::new(Content::Origin(body), length, Some(trace));
         payload.source = (TransferKind::Private, UPSTREAM_BYTES);
         payload
     }

@@ -90,7 +90,8 @@ impl Origins {
                 Some(bytes) => source.verify(*check, &bytes)?,
                 None if response.body().is_end_stream() => source.verify(*check, b"")?,
                 None => {
-                    response.body_mut().verifier = Some(Box::new(BodyVerifier::new(check, source)))
+                    response.body_mut().0.verifier =
+                        Some(Box::new(BodyVerifier::new(check, source)))
                 }
             }
         }
@@ -99,7 +100,7 @@ impl Origins {
             .get(CONTENT_TYPE)
             .is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
         let body = response.body_mut();
-        body.counter = Some(ByteCounter {
+        body.0.counter = Some(ByteCounter {
             may_pause: !is_page && body.size_hint().exact().is_none(),
             waiting_since: None,
             failures: self.failures.clone(),
@@ -109,7 +110,7 @@ impl Origins {
             bytes: body.whole().map_or(0, |bytes| bytes.len() as u64),
         });
         let length = body.size_hint().exact();
-        if body.verifier.is_some()
+        if body.0.verifier.is_some()
             && length.is_some_and(|length| length <= BUFFERED_VERIFY_BYTES_MAX)
         {
             // Box the future that buffers the body, because it is rarely needed.
@@ -181,13 +182,14 @@ pub(super) fn validate_response(
         response.headers_mut().remove(CONTENT_LENGTH);
     }
     let is_streaming = has_body && !response.body().is_whole();
-    let mut response = response.map(|incoming| OriginBody {
-        incoming,
-        remaining: left,
-        _withheld: withheld,
-        idle_timer: IdleTimer::new(idle_timer),
-        endpoint: Some(endpoint.clone()),
-        ..OriginBody::from_node(Bytes::new())
+    let mut response = response.map(|incoming| {
+        OriginBody(Box::new(BodyState {
+            remaining: left,
+            _withheld: withheld,
+            idle_timer: IdleTimer::new(idle_timer),
+            endpoint: Some(endpoint.clone()),
+            ..BodyState::new(incoming)
+        }))
     });
     // Without a body left to stream, free the origin slot now: a follow-up request may need it.
     if is_streaming {
@@ -230,16 +232,19 @@ pub(crate) fn hold_slot(
         });
     }
     if !is_endless && body.size_hint().exact().is_none() {
-        body.long_lived_at = Some((Instant::now() + LONG_LIVED_AFTER, Alarm::default()));
+        body.0.long_lived_at = Some((Instant::now() + LONG_LIVED_AFTER, Alarm::default()));
     }
-    body.slot = Some(slot);
+    body.0.slot = Some(slot);
     Ok(())
 }
 
 /// The body of an origin response. Yields an [`OriginError`] if the origin sends nothing for the site's
 /// `between_bytes_timeout`, or closes before the declared length (a body delimited by connection close declares none,
 /// RFC 9112 §6.3). Dropping it unread closes the connection.
-pub struct OriginBody {
+pub struct OriginBody(Box<BodyState>);
+
+/// The state of an [`OriginBody`]. It is boxed, because a response is moved through many layers.
+struct BodyState {
     incoming: IncomingBody,
     /// Bytes left of a body with a known length that hyper reads until the connection closes.
     remaining: Option<u64>,
@@ -255,7 +260,7 @@ pub struct OriginBody {
     counter: Option<ByteCounter>,
     /// The digest check; `None` if the response has no digest header, or the body is already verified.
     verifier: Option<Box<BodyVerifier>>,
-    /// Replaces `incoming` in a [streamed](Self::streamed) body. The mutex is never locked; it makes the stream `Sync`.
+    /// Replaces `incoming` in a [streamed](OriginBody::streamed) body. The mutex is never locked; it makes the stream `Sync`.
     forwarded: Option<Mutex<ForwardedFrames>>,
 }
 
@@ -313,11 +318,10 @@ impl Drop for ByteCounter {
     }
 }
 
-impl OriginBody {
-    /// Creates a complete body that needs no counting, because another node fetched it or it is already counted.
-    pub fn from_node(bytes: Bytes) -> Self {
+impl BodyState {
+    fn new(incoming: IncomingBody) -> Self {
         Self {
-            incoming: IncomingBody::Whole(bytes),
+            incoming,
             remaining: None,
             slot: None,
             long_lived_at: None,
@@ -328,6 +332,13 @@ impl OriginBody {
             verifier: None,
             forwarded: None,
         }
+    }
+}
+
+impl OriginBody {
+    /// Creates a complete body that needs no counting, because another node fetched it or it is already counted.
+    pub fn from_node(bytes: Bytes) -> Self {
+        Self(Box::new(BodyState::new(IncomingBody::Whole(bytes))))
     }
 
     /// Creates a body from frames that do not come from the origin directly, and so need no counting and no timeouts.
@@ -348,23 +359,22 @@ impl OriginBody {
         frames: impl Stream<Item = Result<Frame<Bytes>, OriginError>> + Send + 'static,
         length: Option<u64>,
     ) -> Self {
-        Self {
-            remaining: length,
-            forwarded: (length != Some(0)).then(|| Mutex::new(frames.boxed())),
-            ..Self::from_node(Bytes::new())
-        }
+        let mut body = Self::from_node(Bytes::new());
+        body.0.remaining = length;
+        body.0.forwarded = (length != Some(0)).then(|| Mutex::new(frames.boxed()));
+        body
     }
 
     /// Returns the whole body, if it has arrived and nothing was read from it.
     pub fn whole(&self) -> Option<Bytes> {
-        match &self.incoming {
-            IncomingBody::Whole(bytes) if self.forwarded.is_none() => Some(bytes.clone()),
+        match &self.0.incoming {
+            IncomingBody::Whole(bytes) if self.0.forwarded.is_none() => Some(bytes.clone()),
             _ => None,
         }
     }
 
     fn origin_url(&self) -> String {
-        let endpoint = self.endpoint.as_ref();
+        let endpoint = self.0.endpoint.as_ref();
         endpoint.map_or_else(String::new, |endpoint| endpoint.origin.url.clone())
     }
 
@@ -373,14 +383,14 @@ impl OriginBody {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, OriginError>>> {
-        let Self {
+        let BodyState {
             incoming,
             remaining: left,
             slot,
             idle_timer,
             counter,
             ..
-        } = self;
+        } = &mut *self.0;
         if *left == Some(0) {
             *slot = None;
             return Poll::Ready(None);
@@ -434,32 +444,32 @@ impl http_body::Body for OriginBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, OriginError>>> {
         let is_due = |(at, timer): &mut (Instant, Alarm)| timer.poll_at(*at, cx).is_ready();
-        if self.long_lived_at.take_if(is_due).is_some()
-            && let Some(slot) = &mut self.slot
+        if self.0.long_lived_at.take_if(is_due).is_some()
+            && let Some(slot) = &mut self.0.slot
         {
             // If the site has too many, the response keeps its ordinary slot.
             slot.make_long_lived();
         }
-        if let Some(frames) = &mut self.forwarded {
+        if let Some(frames) = &mut self.0.forwarded {
             let frames = frames.get_mut().unwrap_or_else(PoisonError::into_inner);
             let frame = ready!(frames.poll_next_unpin(cx));
-            match (&frame, &mut self.remaining) {
+            match (&frame, &mut self.0.remaining) {
                 (Some(Ok(frame)), Some(left)) => {
                     *left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
                 }
-                (None, _) => self.forwarded = None,
+                (None, _) => self.0.forwarded = None,
                 _ => {}
             }
             return Poll::Ready(frame);
         }
-        let Some(mut verifier) = self.verifier.take() else {
+        let Some(mut verifier) = self.0.verifier.take() else {
             let polled = self.poll_received(cx);
             // A stream of unknown length often ends with a timeout, which is no fault of the origin.
-            if let (Poll::Ready(Some(Err(error))), Some(counter)) = (&polled, &self.counter)
+            if let (Poll::Ready(Some(Err(error))), Some(counter)) = (&polled, &self.0.counter)
                 && self.size_hint().exact().is_some()
             {
                 counter.record_fault(error.kind, &error.detail);
-            } else if let Some(counter) = &self.counter
+            } else if let Some(counter) = &self.0.counter
                 && (matches!(polled, Poll::Ready(None)) || self.is_end_stream())
             {
                 counter
@@ -470,24 +480,24 @@ impl http_body::Body for OriginBody {
         };
         let polled = verifier.poll(cx, |cx| self.poll_received(cx));
         if !matches!(polled, Poll::Ready(None | Some(Err(_)))) {
-            self.verifier = Some(verifier);
+            self.0.verifier = Some(verifier);
         }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        let has_all_bytes = self.remaining == Some(0) || self.incoming.is_end_stream();
+        let has_all_bytes = self.0.remaining == Some(0) || self.0.incoming.is_end_stream();
         // Forwarded frames may have trailers after the last byte.
-        self.verifier.is_none() && self.forwarded.is_none() && has_all_bytes
+        self.0.verifier.is_none() && self.0.forwarded.is_none() && has_all_bytes
     }
 
     fn size_hint(&self) -> SizeHint {
-        let hint = match (self.remaining, &self.forwarded) {
+        let hint = match (self.0.remaining, &self.0.forwarded) {
             (Some(left), _) => SizeHint::with_exact(left),
             (None, Some(_)) => SizeHint::default(),
-            (None, None) => self.incoming.size_hint(),
+            (None, None) => self.0.incoming.size_hint(),
         };
-        match (&self.verifier, hint.exact()) {
+        match (&self.0.verifier, hint.exact()) {
             (Some(verifier), Some(left)) => SizeHint::with_exact(left + verifier.buffered_bytes()),
             _ => hint,
         }

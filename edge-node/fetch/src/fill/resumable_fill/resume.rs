@@ -219,10 +219,7 @@ impl ResumableFill<'_> {
         if !may_be_shared || !self.is_continued_by(status.as_u16(), &resent) {
             return Err(SourceError::Changed);
         }
-        Ok((
-            BodySource::Origin(Box::new(response.message.into_body())),
-            from,
-        ))
+        Ok((BodySource::Origin(response.message.into_body()), from))
     }
 
     /// Checks whether the body of a response with this status and these headers may continue this body.

@@ -48,7 +48,7 @@ pub(crate) enum BodySource<'a> {
     Shield(Box<ShieldBody>, &'a ShieldTarget),
     /// The peers that hold the object, and the edge that fetched their copy from the origin.
     Holders(Box<MultiSourceFetch>, NodeId),
-    Origin(Box<OriginBody>),
+    Origin(OriginBody),
 }
 
 impl BodySource<'_> {
