@@ -65,8 +65,8 @@ def replace(page, name, paragraphs):
 
 
 def conditions(runs):
-    date, profile, machine = (" and ".join(sorted({run[key] for run in runs})) for key in ("date", "profile", "machine"))
-    return f"Measured on {date} with `--profile {profile}`, on {machine}."
+    date, machine = (" and ".join(sorted({run[key] for run in runs})) for key in ("date", "machine"))
+    return f"Measured on {date}, on {machine}."
 
 
 # --- regions
