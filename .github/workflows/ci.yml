@@ -66,6 +66,7 @@ jobs:
           docker exec debian rustup target add aarch64-unknown-linux-gnu
           docker exec debian rustup component add llvm-tools
           docker exec debian deploy/build target/amd64 x86_64
+          docker exec --env CI_PROGRAMS=target/amd64 debian .ci/run optimised
           docker exec debian deploy/build target/arm64 aarch64
       # On the runner, whose engine can build images for both architectures.
       - name: Make the release
